@@ -141,7 +141,7 @@ impl ListArgs {
                 &query,
                 PAGE_TIMEOUT,
             )?;
-            omissions.add(&query, &mut page);
+            omissions.add(&query, &mut page, wall_now());
             page.denials.cold_sort_by(|one, other| one.first.cmp(&other.first));
             on_page(&page.attributes, page.denials)?;
 

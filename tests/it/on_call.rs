@@ -100,10 +100,6 @@ fn a_search_by_customer_names_what_it_cannot_search() {
 #[test]
 fn a_period_without_history_is_not_called_free_of_denials() {
     let directory = Directory::new("on-call-period");
-    let since = |daemon: &Daemon| {
-        let list = http::post(daemon.admin, "/v1/history/denials", r#"{"api":"shop"}"#).json();
-        list["since"].as_str().unwrap().to_owned()
-    };
     let restart = |daemon: Daemon, flags: &[&str]| {
         daemon.terminate();
         assert!(daemon.wait().0.success());
@@ -111,10 +107,15 @@ fn a_period_without_history_is_not_called_free_of_denials() {
     };
 
     let daemon = serve(&directory, &[]);
-    let began = since(&daemon);
+    let began = complete_since(&daemon);
     assert_eq!(denial_notes(&daemon, &["--from", &began]), "no denials\n");
     assert!(denial_notes(&daemon, &[]).starts_with(&format!("no denials since {began}")));
-    for period in [["--from", "1hour"], ["--from", "2020-01-02 14:03"], ["--to", "2020-01-02"]] {
+    for period in [
+        ["--from", "1hour"],
+        ["--from", "2020-01-02 14:03"],
+        ["--to", "2020-01-02"],
+        ["--from", "2099-01-02"],
+    ] {
         let notes = denial_notes(&daemon, &period);
         assert!(notes.contains(INCOMPLETE) && !notes.contains("no denials"), "{notes}");
     }
@@ -125,6 +126,58 @@ fn a_period_without_history_is_not_called_free_of_denials() {
     });
     let daemon = restart(daemon, &[]);
     assert!(denial_notes(&daemon, &["--from", &began]).contains(INCOMPLETE));
+}
+
+/// Returns the time from which the history is complete.
+fn complete_since(daemon: &Daemon) -> String {
+    let list = http::post(daemon.admin, "/v1/history/denials", r#"{"api":"shop"}"#).json();
+    list["since"].as_str().unwrap().to_owned()
+}
+
+/// Regression: "no denials" was printed although the node that had denied had lost its denials.
+#[test]
+fn a_crash_or_a_removal_makes_the_history_incomplete_but_a_restart_does_not() {
+    let mut fleet = Fleet::plan("on-call-lost", DENYING, 3).with_long_election_timeout().started(3);
+    fleet.make_leader(0);
+    let notes = |fleet: &Fleet, from: &str| {
+        eventually(|| {
+            let output = fleet.admin_command(0, &["history", "denials", "shop", "--from", from]);
+            (output.code == 0).then(|| output.stderr.clone()).ok_or(output)
+        })
+    };
+
+    let began = complete_since(fleet.node(0));
+    fleet.stop(2);
+    fleet.restart(&[2]);
+    assert_eq!(notes(&fleet, &began), "no denials\n");
+
+    fleet.kill(2);
+    fleet.restart(&[2]);
+    assert!(notes(&fleet, &began).contains(INCOMPLETE));
+
+    fleet.leader_command(&["cluster", "remove", "3"]).assert_success();
+    assert!(notes(&fleet, &began).contains(INCOMPLETE));
+}
+
+/// Regression: after a rollback, a search by account missed the denials under the other `per`.
+#[test]
+fn a_search_by_customer_names_a_limit_whose_keys_have_changed() {
+    for (old, new, path, reason) in [
+        ("per = ['account'],", "per = ['ip'],", "/own", "its `per` has changed"),
+        ("log_attrs = ['account']", "", "/pair", "`log_attrs` has changed"),
+    ] {
+        let directory = Directory::new("on-call-changed-keys");
+        let daemon = serve(&directory, &[]);
+        complete_since(&daemon);
+        let changed = directory.write("new.toml", &DENYING.replace(old, new));
+        daemon.admin_command(&["policy", "apply", &changed]).assert_success();
+        check_twice(&daemon, path, "ip=192.0.2.1");
+        daemon.admin_command(&["policy", "rollback"]).assert_success();
+        eventually(|| {
+            let notes = denial_notes(&daemon, &["account=acme"]);
+            (notes.contains(reason) && notes.contains(INCOMPLETE)).then_some(()).ok_or(notes)
+        });
+    }
 }
 
 #[test]

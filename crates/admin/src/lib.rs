@@ -143,6 +143,7 @@ struct AdminPort {
     monitor: Arc<NodeMonitor>,
     decider: Arc<SharedDecider>,
     hosts: AllowedHosts,
+    key_digests: Arc<history::KeyDigestCache>,
     /// Compiles policies for comparison.
     compile_queue: BlockingQueue,
     /// Renders the metrics, the status and the policy page, which grow with the number of limits.
@@ -276,7 +277,16 @@ impl AdminPort {
         let compile_queue = BlockingQueue::default();
         let report_queue = BlockingQueue::default();
         let search_queue = BlockingQueue::default();
-        Self { service, monitor, decider, hosts, compile_queue, report_queue, search_queue }
+        Self {
+            service,
+            monitor,
+            decider,
+            hosts,
+            key_digests: Arc::default(),
+            compile_queue,
+            report_queue,
+            search_queue,
+        }
     }
 }
 

@@ -10,7 +10,7 @@
 pub(crate) mod crash_marker;
 mod store;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ use std::time::Duration;
 use tollkeeper_disk::has_instance;
 use tollkeeper_engine::billing::totals::to_epoch_secs;
 use tollkeeper_engine::time::SECOND;
-use tollkeeper_platform::clock::SystemClock;
+use tollkeeper_platform::clock::{SystemClock, wall_now};
 use tollkeeper_platform::logging;
 use tollkeeper_service::Service;
 use tollkeeper_service::observe::denial_spans::{
@@ -55,6 +55,8 @@ struct HistoryWorker {
     service: Arc<Service>,
     path: PathBuf,
     retention: HistoryRetention,
+    /// Distinguishes this process from the node's earlier ones.
+    process_id: i64,
     /// `None` until first use, and after an error.
     store: Option<HistoryStore>,
     pending: PendingDenials,
@@ -88,6 +90,7 @@ impl HistoryThread {
                 days: config.history.days,
                 bytes: config.history.bytes_max,
             },
+            process_id: wall_now().as_nanos().cast_signed(),
             store: None,
             pending: PendingDenials::new(service.memory().stats().budget),
             unwritten: BTreeMap::new(),
@@ -153,6 +156,9 @@ impl HistoryWorker {
             CollectMode::All,
         );
         self.write();
+        if self.store.is_some() {
+            let _ = self.with_store(|store| store.record_stop());
+        }
     }
 
     /// Sleeps until there is a denial or a query, or until shortly before the monotonic time
@@ -185,7 +191,16 @@ impl HistoryWorker {
         }
 
         let now = to_epoch_secs(self.service.now().utc);
-        if self.with_store(|store| store.write(&denial_spans, &sums, now)).is_err() {
+        let members = self.service.peers().connectivity().into_keys();
+        let members: BTreeSet<i64> = members.map(u64::cast_signed).collect();
+        let written = self.with_store(|store| {
+            // A node that is starting may not know the members yet.
+            if !members.is_empty() {
+                store.record_members(&members, to_epoch_secs(wall_now()))?;
+            }
+            store.write(&denial_spans, &sums, now)
+        });
+        if written.is_err() {
             for sums in sums.values_mut() {
                 sums.dropped = sums.denials;
             }
@@ -249,11 +264,10 @@ impl HistoryWorker {
             Some(store) => store,
             None => {
                 self.path.parent().map(create_directory).transpose()?;
-                HistoryStore::open(
-                    &self.path,
-                    self.retention,
-                    to_epoch_secs(tollkeeper_platform::clock::wall_now()),
-                )?
+                let now = to_epoch_secs(wall_now());
+                let store = HistoryStore::open(&self.path, self.retention, now)?;
+                store.record_start(self.process_id, now)?;
+                store
             }
         };
         let result = work(&mut store)?;

@@ -3,7 +3,11 @@
 
 use crate::admin::bodies::{DenialList, HistoryQuery, MissingNode, UnsearchedCause};
 use crate::cli::text::pluralize;
+use crate::engine::time::{Nanos, UtcTime};
 use crate::policy::parse_time;
+
+/// How far a period may start ahead of this machine's clock without being called future.
+const CLOCK_SKEW_MAX: Nanos = Nanos::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct Omissions {
@@ -12,16 +16,17 @@ pub(super) struct Omissions {
     /// Whether the server is too old to say which limits a search by customer omits.
     is_unsearched_unknown: bool,
     dropped: u64,
-    /// Before this time, at least one node has no history.
+    /// Before this time, at least one node's history is incomplete.
     since: String,
     has_start: bool,
     /// Whether the query's period starts or ends before `since`.
     predates_history: bool,
+    is_in_future: bool,
 }
 
 impl Omissions {
     /// Moves the omissions out of a page that `query` has returned.
-    pub(super) fn add(&mut self, query: &HistoryQuery, page: &mut DenialList) {
+    pub(super) fn add(&mut self, query: &HistoryQuery, page: &mut DenialList, now: UtcTime) {
         page.missing.retain(|node| !self.missing.contains(node));
         self.missing.append(&mut page.missing);
         self.is_unsearched_unknown = page.unsearched.is_none() && !query.attributes.is_empty();
@@ -31,6 +36,8 @@ impl Omissions {
         let since = parse_time(&page.since);
         let mut bounds = query.from.iter().chain(&query.to);
         self.predates_history = bounds.any(|bound| parse_time(bound) < since);
+        let start = query.from.as_deref().and_then(parse_time);
+        self.is_in_future = start > Some(now.after(CLOCK_SKEW_MAX));
         self.has_start = query.from.is_some();
         self.since.clone_from(&page.since);
     }
@@ -49,6 +56,9 @@ impl Omissions {
         }
         if self.predates_history {
             notes.push(format!("denials are complete only since {}", self.since));
+        }
+        if self.is_in_future {
+            notes.push("--from is in the future; a time without an offset is in UTC".to_owned());
         }
         for MissingNode { node, why: reason } in &self.missing {
             notes.push(format!("the denials of node {node} are missing, because {reason}"));
@@ -74,7 +84,7 @@ impl Omissions {
         } else if self.has_start {
             if_complete.to_owned()
         } else {
-            format!("{if_complete} since {}, when the history begins", self.since)
+            format!("{if_complete} since {}; the history is incomplete before that", self.since)
         }
     }
 }

@@ -102,7 +102,7 @@ pub struct DenialList {
     pub attributes: Vec<String>,
     /// The API's denials in these hours that were not recorded for lack of capacity.
     pub dropped: u64,
-    /// Before this time, at least one node has no history.
+    /// Before this time, at least one node's history is incomplete.
     pub since: String,
     pub missing: Vec<MissingNode>,
     /// Only on the first page. `None` from releases up to 0.5.0.

@@ -173,7 +173,7 @@ struct SpanResults {
     denial_spans: Vec<DenialSpan>,
     has_more: bool,
     missing: Vec<MissingNode>,
-    /// Before this time, at least one node has no history.
+    /// Before this time, at least one node's history is incomplete.
     since: u32,
     dropped: u64,
 }
@@ -321,7 +321,7 @@ async fn customer_denials(request: &PageRequest<'_>, scope: QueryScope) -> Custo
     };
     let SpanResults { mut denial_spans, has_more, missing: mut nodes, since, dropped } = found;
     let unsearched =
-        find_unsearched(&request.port.service, &scope, kind, &denial_spans, &mut nodes).await;
+        find_unsearched(request.port, &scope, kind, &denial_spans, since, &mut nodes).await;
     denial_spans.cold_sort_by_key(|span| core::cmp::Reverse(span.last));
     let denials = denial_spans.iter().map(|span| (span.id.hour, span.id.denier, span.count));
 
@@ -330,7 +330,7 @@ async fn customer_denials(request: &PageRequest<'_>, scope: QueryScope) -> Custo
         section #episodes .card hidden[denial_spans.is_empty() && is_complete] {
             div .heading {
                 h3 { "Denials in the last two weeks" }
-                @if since > scope.from { span .muted { "Recorded since " (time_markup(since)) } }
+                @if since > scope.from { span .muted { "Complete since " (time_markup(since)) } }
             }
             div .stack {
                 (missing_nodes_warning(&nodes))

@@ -70,7 +70,7 @@ pub(crate) async fn denials(port: &AdminPort, request: HttpRequest) -> HttpResul
     let mut unsearched = Vec::new();
     if query.after.is_none() {
         unsearched =
-            find_unsearched(&port.service, &scope, kind, &page.denial_spans, &mut missing).await;
+            find_unsearched(port, &scope, kind, &page.denial_spans, page.since, &mut missing).await;
     }
 
     Ok(respond_json(&DenialList {

@@ -8,6 +8,7 @@ mod billing_close;
 mod customer_selector;
 mod denials;
 mod erase;
+mod past_keys;
 mod totals;
 mod unsearched;
 
@@ -36,6 +37,7 @@ use customer_selector::{CustomerSelector, slot_values};
 
 pub(super) use denials::{denials, find_denial_spans, find_hourly_sums};
 pub(super) use erase::erase;
+pub(super) use past_keys::KeyDigestCache;
 pub(super) use totals::{find_totals, gap_row, totals};
 pub(super) use unsearched::find_unsearched;
 

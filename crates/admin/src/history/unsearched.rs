@@ -5,34 +5,41 @@
 //! show which causes denied anybody, including limits that have since left the policy.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use tollkeeper_policy::{Handle, Limit, RuleEffect};
-use tollkeeper_service::Service;
 use tollkeeper_service::observe::denial_spans::{
     CustomerFilter, DenialSpan, DenierKind, HOUR, HistoryResponse, PAUSE_MAX, SUMS_MAX, StoreQuery,
 };
 
+use crate::AdminPort;
+use crate::batches::run_blocking;
 use crate::bodies::{MissingNode, UnsearchedCause};
 use crate::humanize::thousands;
 
+use super::past_keys::PastKeys;
 use super::{DenialKind, QueryScope};
 
 /// Key parts that come from the route, so that a search cannot compute the key's hash.
 const ROUTE_PARTS: [&str; 5] = ["method", "path", "endpoint", "class", "route"];
 
 /// Returns the causes that denied requests in the scope's hours, and that its customer filter cannot
-/// search. `found` is the result of the search. Nodes that do not respond are added to `missing`.
+/// search. `found` is the result of the search, and the history is complete from `since` on. Nodes
+/// that do not respond are added to `missing`.
 pub(crate) async fn find_unsearched(
-    service: &Service,
+    port: &AdminPort,
     scope: &QueryScope,
     kind: DenialKind,
     found: &[DenialSpan],
+    since: u32,
     missing: &mut Vec<MissingNode>,
 ) -> Vec<UnsearchedCause> {
     let Some(filter) = &scope.customer_filter else { return Vec::new() };
+    let service = &port.service;
     let first_hour = scope.from.saturating_sub(PAUSE_MAX) / HOUR;
     let hours = scope.to.saturating_sub(1) / HOUR - first_hour + 1;
     let responses = service.cluster_query().histories(StoreQuery::Sums(first_hour, hours)).await;
+    let past_keys = find_past_keys(port, scope, since).await;
 
     let loaded = service.loaded();
     let api = loaded.policy.find_handle(&scope.api, None);
@@ -56,12 +63,19 @@ pub(crate) async fn find_unsearched(
         }
     }
 
-    let search = Search { api, filter, logged: &scope.attributes, found };
+    let search = Search { api, filter, logged: &scope.attributes, found, past_keys };
     causes.retain(|(by, _), _| kind == DenialKind::Enforced || *by == DenierKind::Shadow);
     let unsearched = causes.into_iter().filter_map(|((by, name), denials)| {
         Some(UnsearchedCause { why: search.obstacle(by, &name)?, by, name, denials })
     });
     unsearched.collect()
+}
+
+async fn find_past_keys(port: &AdminPort, scope: &QueryScope, since: u32) -> Option<PastKeys> {
+    let cache = Arc::clone(&port.key_digests);
+    let service = Arc::clone(&port.service);
+    let period = scope.from.max(since)..scope.to;
+    run_blocking(move || cache.past_keys(&service, period)).await.ok()?
 }
 
 fn possible_causes(api: &Handle) -> impl Iterator<Item = (DenierKind, String)> {
@@ -78,11 +92,33 @@ struct Search<'a> {
     /// The API's `log_attrs`.
     logged: &'a [String],
     found: &'a [DenialSpan],
+    /// `None` if the period's policies are unknown.
+    past_keys: Option<PastKeys>,
 }
 
 impl Search<'_> {
     /// Returns why the search cannot find the customer's denials by a cause, or `None` if it can.
     fn obstacle(&self, kind: DenierKind, name: &str) -> Option<String> {
+        let past = || self.past_obstacle(kind, name).map(str::to_owned);
+        self.current_obstacle(kind, name).or_else(past)
+    }
+
+    /// Returns an obstacle under the period's earlier policies.
+    fn past_obstacle(&self, kind: DenierKind, name: &str) -> Option<&'static str> {
+        let Some(past_keys) = &self.past_keys else {
+            return Some("its earlier keys are not in the policy history");
+        };
+        let api = self.api?;
+        let is_limit = matches!(kind, DenierKind::Limit | DenierKind::Shadow);
+        match self.limit(name).filter(|_| is_limit) {
+            Some(limit) if past_keys.had_other_per(api, limit) => Some("its `per` has changed"),
+            Some(limit) if self.has_hash(limit) => None,
+            _ => past_keys.had_other_log_attrs(api).then_some("`log_attrs` has changed"),
+        }
+    }
+
+    /// Returns an obstacle under the active policy.
+    fn current_obstacle(&self, kind: DenierKind, name: &str) -> Option<String> {
         match kind {
             DenierKind::Limit | DenierKind::Shadow => match self.limit(name) {
                 None => Some("it is no longer in the policy".to_owned()),

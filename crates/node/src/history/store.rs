@@ -5,6 +5,8 @@
 //! | `episodes` | Denial span. Ordered by API and hour, so that a write touches few pages |
 //! | `hours` | Hour and cause, with the numbers of all denials and of dropped denials |
 //! | `shares` | Hour and API, with the size of its spans. Unrelated to quota shares |
+//! | `members` | Cluster member at the last write |
+//! | `running` | Process that may have unwritten denials, so at most one |
 //!
 //! The table names are part of the released format.
 //!
@@ -13,8 +15,8 @@
 //! of the store, and its frequent subjects as much again. A full store evicts the rare subjects of
 //! the fullest hour first, and the oldest hour only once no rare subjects remain.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use rusqlite::config::DbConfig;
@@ -45,6 +47,8 @@ const SCHEMA: &str = "
         hour INT, api TEXT, rare INT, frequent INT, PRIMARY KEY (hour, api)
     ) WITHOUT ROWID;
     CREATE TABLE IF NOT EXISTS store (id INT PRIMARY KEY, since INT);
+    CREATE TABLE IF NOT EXISTS members (node INTEGER PRIMARY KEY);
+    CREATE TABLE IF NOT EXISTS running (id INTEGER PRIMARY KEY);
 ";
 
 /// An API's hourly budget for each kind of subject is the size limit divided by this.
@@ -161,6 +165,48 @@ impl HistoryStore {
             database.pragma_update(None, "user_version", is_off)?;
         }
         Ok(Self { database, retention, last_pruned_hour: 0 })
+    }
+
+    /// Records that the process `id` has the store open. If another process has not recorded its
+    /// stop, that process has crashed and may have lost denials.
+    pub(super) fn record_start(&self, id: i64, now: u32) -> Result<(), StoreError> {
+        self.replace_ids("running", &[id].into(), now)
+    }
+
+    /// Records that all denials of this process are written.
+    pub(super) fn record_stop(&self) -> Result<(), StoreError> {
+        Ok(self.database.execute_batch("DELETE FROM running")?)
+    }
+
+    /// Records the cluster's members. The denials of a member that has left are lost.
+    pub(super) fn record_members(
+        &self,
+        members: &BTreeSet<i64>,
+        now: u32,
+    ) -> Result<(), StoreError> {
+        self.replace_ids("members", members, now)
+    }
+
+    /// Replaces the rows of `table`. If that removes an id, the history is complete only after
+    /// `now`.
+    fn replace_ids(&self, table: &str, ids: &BTreeSet<i64>, now: u32) -> Result<(), StoreError> {
+        let mut select = self.database.prepare_cached(&format!("SELECT * FROM {table}"))?;
+        let stored: BTreeSet<i64> =
+            select.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
+        if stored == *ids {
+            return Ok(());
+        }
+
+        let transaction = self.database.unchecked_transaction()?;
+        if !stored.is_subset(ids) {
+            transaction
+                .execute("UPDATE store SET since = max(since, ?)", [now.saturating_add(1)])?;
+        }
+        transaction.execute(&format!("DELETE FROM {table}"), [])?;
+        for id in ids {
+            transaction.execute(&format!("INSERT INTO {table} VALUES (?)"), [id])?;
+        }
+        Ok(transaction.commit()?)
     }
 
     /// Adds spans and hourly totals in one transaction, and enforces the retention limits as of

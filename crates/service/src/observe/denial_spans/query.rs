@@ -154,7 +154,7 @@ pub struct DenialSpanPage {
     /// The API's denials in these hours that are in no span, because a buffer or the store was
     /// full, or a write failed.
     pub dropped: u64,
-    /// When the history starts.
+    /// The history is complete from this time on.
     pub since: u32,
 }
 
