@@ -41,6 +41,12 @@ pub(super) fn qualified_limit_name(api: &Handle, limit: &Limit) -> String {
 }
 
 impl TopReport {
+    /// Names the nodes whose checks `busiest` omits, if any. A node samples keys if and only if it
+    /// reports stages.
+    pub fn busiest_caveat(&self) -> Option<String> {
+        self.stages.as_ref()?.caveat()
+    }
+
     pub(super) async fn new(
         port: &AdminPort,
         request: &HttpRequest,

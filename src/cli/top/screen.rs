@@ -230,9 +230,12 @@ impl Screen {
             [score, offender.limit_title(), offender.hash.clone(), offender.name.clone()]
         };
 
+        let caveat = self.report.busiest_caveat().map(|caveat| format!(" ({caveat})"));
+        let caveat = caveat.unwrap_or_default();
+
         match tab {
             Tab::Denied if denied.is_empty() => "no key stands out".to_owned(),
-            Tab::Busiest if busiest.is_empty() => "no key stands out".to_owned(),
+            Tab::Busiest if busiest.is_empty() => format!("no key stands out{caveat}"),
             Tab::Nearest if nearest.is_empty() => {
                 "no other key has passed half of its quota".to_owned()
             }
@@ -254,7 +257,7 @@ impl Screen {
                 &[0],
             ),
             Tab::Busiest => table_with_header(
-                ["  ~checks", "limit", "@hash", "subject"],
+                ["  ~checks", "limit", "@hash", &format!("subject{caveat}")],
                 busiest.iter().map(|row| offender(thousands(row.score), row)),
                 &[0],
             ),

@@ -169,7 +169,7 @@ pub(super) fn offenders(request: &PageRequest<'_>, top: &TopReport, count: usize
                     p .empty { "No other key has used more than half of its quota." }
                 }
             }
-            (busiest_card(&top.busiest, span, count))
+            (busiest_card(top, span, count))
         }
         p .muted hidden[!has_hashes] {
             (render_message("Some keys are shown as hashes. To see names, list their attributes \
@@ -178,11 +178,13 @@ pub(super) fn offenders(request: &PageRequest<'_>, top: &TopReport, count: usize
     }
 }
 
-fn busiest_card(rows: &[OffenderRow], span: Lookback, count: usize) -> Markup {
+fn busiest_card(top: &TopReport, span: Lookback, count: usize) -> Markup {
+    let rows = &top.busiest;
+    let caveat = top.busiest_caveat().map(|caveat| format!(", {caveat}")).unwrap_or_default();
     let max_score = rows.first().map_or(1, |row| row.score.max(1));
     html! {
         section #busiest .card {
-            div .heading { h3 { "Busiest" } span .muted { "Estimated checks" } }
+            div .heading { h3 { "Busiest" } span .muted { "Estimated checks" (caveat) } }
             ol .ranking {
                 @for row in rows.iter().take(count) {
                     @let percent = row.score.saturating_mul(100) / max_score;
