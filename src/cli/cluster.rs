@@ -25,6 +25,9 @@ use super::members::{
 use super::text::{dash_if_empty, or_dash, pluralize, table};
 use super::{check_for_flag, fail, succeed, warn};
 
+/// How old a node's view of another member can be. A problem must last this long to fail a check.
+const MEMBER_STATUS_AGE_MAX: Duration = Duration::from_secs(3);
+
 /// How long to wait for the first leader of a new cluster.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -161,8 +164,8 @@ struct Init {
 
 #[derive(Args)]
 struct Status {
-    /// Exit 1 if the cluster is degraded: there is no leader, this node has an alarm, or a member
-    /// is unreachable, is not ready or has a disk alarm
+    /// Exit 1 if the cluster is degraded: there is no leader, a node in --admin has an alarm, or a
+    /// member is unreachable, is not ready or has a disk alarm
     #[arg(long)]
     check: bool,
     #[command(flatten)]
@@ -172,9 +175,22 @@ struct Status {
 impl Status {
     fn run(self) -> ExitCode {
         let Self { check, ask: client } = self;
-        client.show_with_exit_code(client.get("/v1/cluster"), |status| {
+        let mut answer = client.get("/v1/cluster");
+        if check && answer.as_ref().is_ok_and(|(status, _)| !degradations(status).is_empty()) {
+            std::thread::sleep(MEMBER_STATUS_AGE_MAX);
+            answer = client.get("/v1/cluster");
+        }
+
+        client.show_with_exit_code(answer, |status| {
             let text = as_text(&status, &client.admin.to_string());
-            let problems = if check { degradations(&status) } else { Vec::new() };
+            if !check {
+                return (text, 0);
+            }
+            let mut problems = degradations(&status);
+            for ClusterStatus { node, alarms, .. } in client.other_statuses() {
+                let describe = |name| format!("node {node}: the alarm `{name}` is raised");
+                problems.extend(alarms.keys().map(describe));
+            }
             if problems.is_empty() {
                 return (text, 0);
             }

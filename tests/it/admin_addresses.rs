@@ -26,6 +26,12 @@ fn commands_find_the_leader_and_skip_a_dead_node_which_degrades_the_cluster() {
         (output.stdout == "leader priorities are active\n").then_some(())
     });
 
+    fleet
+        .admin_command(1, &["cluster", "emergency", "shop", "allow", "--for", "1h"])
+        .assert_success();
+    let alarmed = at_any(&check);
+    assert!(alarmed.code == 1 && alarmed.stderr.contains("`emergency` is raised"), "{alarmed:?}");
+
     fleet.kill(0);
     let degraded = fleet.wait_for("the check fails", |_| {
         Some(at_any(&check)).filter(|output| {

@@ -59,10 +59,7 @@ impl AdminClient {
     /// address if the leader is not listed.
     pub(super) fn select_leader(&self, refusal: String) -> Result<(), AdminError> {
         let agent = self.agent(PROBE_TIMEOUT)?;
-        let status_of = |address| -> Option<ClusterStatus> {
-            let response = self.probe(&agent, address, "/v1/cluster").ok()?;
-            Some(parse(read_body(response, PROBE_TIMEOUT).ok()?).ok()?.0)
-        };
+        let status_of = |address| self.status_at(&agent, address);
         let Some(view) = status_of(self.admin.current()) else {
             return Err(AdminError::Refused(refusal));
         };
@@ -77,6 +74,18 @@ impl AdminClient {
             None => return Err(AdminError::Refused(leader_hint(&view).unwrap_or(refusal))),
         }
         Ok(())
+    }
+
+    /// Returns the cluster status of each other listed node that responds.
+    pub(in crate::cli) fn other_statuses(&self) -> Vec<ClusterStatus> {
+        let Ok(agent) = self.agent(PROBE_TIMEOUT) else { return Vec::new() };
+        let others = self.admin.all().iter().filter(|address| *address != self.admin.current());
+        others.filter_map(|address| self.status_at(&agent, address)).collect()
+    }
+
+    fn status_at(&self, agent: &ureq::Agent, address: &AdminAddress) -> Option<ClusterStatus> {
+        let response = self.probe(agent, address, "/v1/cluster").ok()?;
+        Some(parse(read_body(response, PROBE_TIMEOUT).ok()?).ok()?.0)
     }
 
     fn probe(
