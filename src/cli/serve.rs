@@ -173,7 +173,7 @@ impl LogLevels {
 
         match directives.parse::<Targets>() {
             Ok(filter) if covers_server(&filter) => Self { filter, problem: None },
-            Ok(filter) if filter.iter().any(|(target, _)| is_known_target(target)) => Self {
+            Ok(filter) if selects_modules(&filter) => Self {
                 filter: filter.with_target(module_path!(), LevelFilter::WARN),
                 problem: Some(LogLevelProblem::NoDefaultLevel),
             },
@@ -199,6 +199,15 @@ fn covers_server(filter: &Targets) -> bool {
     filter.default_level().is_some() || filter.iter().any(|(target, _)| target == "tollkeeper")
 }
 
+/// Returns whether `filter` enables a module that exists, and has no word that may be a misspelled
+/// level. Such a word is parsed as a module with the level `trace`.
+fn selects_modules(filter: &Targets) -> bool {
+    filter.iter().any(|(target, level)| is_known_target(target) && level != LevelFilter::OFF)
+        && filter
+            .iter()
+            .all(|(target, level)| is_known_target(target) || level != LevelFilter::TRACE)
+}
+
 fn is_known_target(target: &str) -> bool {
     target.split("::").next().is_some_and(|name| LOGGING_CRATES.contains(&name))
 }
@@ -215,9 +224,17 @@ mod tests {
 
     #[test]
     fn an_invalid_value_is_reported_and_leaves_the_default() {
-        for text in
-            ["warning", "true", "tollkeper=debug", "tollkeeper_node=debug", "a=b", "info;h2"]
-        {
+        for text in [
+            "warning",
+            "true",
+            "tollkeper=debug",
+            "tollkeeper_node=debug",
+            "a=b",
+            "info;h2",
+            "inf,openraft=off",
+            "inf,h2=warn",
+            "openraft=off",
+        ] {
             assert_eq!(
                 LogLevels::parse(text).problem,
                 Some(LogLevelProblem::Invalid(text.to_owned()))
