@@ -54,8 +54,12 @@ use super::writers::Writer;
 use departures::Departure;
 use fault_injection::FaultEnd;
 
-/// The tick at which the safety phase ends.
+/// The tick at which the safety phase ends, if all planned faults have fired.
 const FAULTS_UNTIL: u64 = 5_000;
+
+/// How long the safety phase may be extended. A dense plan keeps the cluster without a leader for
+/// most of the phase, which postpones the faults that need one.
+const FAULTS_EXTENSION_TICKS_MAX: u64 = 5_000;
 
 /// The first tick with faults. The cluster has formed by then.
 const FAULTS_FROM: u64 = 600;
@@ -312,6 +316,11 @@ impl World {
         self.nodes.iter().find(leads).map(|node| node.number)
     }
 
+    fn is_in_safety_phase(&self) -> bool {
+        let is_fault_pending = self.fault_plan.iter().any(|planned| !planned.has_fired);
+        self.tick < FAULTS_UNTIL + if is_fault_pending { FAULTS_EXTENSION_TICKS_MAX } else { 0 }
+    }
+
     fn has_violation(&self) -> bool {
         self.oracle.lock().unwrap().violation.is_some()
     }
@@ -529,7 +538,7 @@ impl World {
         if let Some(departure) = self.departure {
             self.replace_nodes(departure);
         }
-        while self.tick < FAULTS_UNTIL && !self.has_violation() {
+        while self.is_in_safety_phase() && !self.has_violation() {
             self.step(clients, true);
         }
         broken(self)?;
