@@ -112,6 +112,10 @@ func (k *call) tryAt(node int, within time.Duration, try func() error) error {
 	err := k.wait(k.connection.ready)
 	if err == nil {
 		_, _, err = k.connection.state()
+	} else if errors.Is(err, errSilent) && k.connection.rejection != nil {
+		// A server delays each handshake after a wrong token. That delay must not look like an
+		// outage, because the client would fail open.
+		err = k.connection.rejection
 	} else if _, has := k.ctx.Deadline(); has {
 		c.leave(node) // Otherwise, calls with short deadlines would never fail over from an unresponsive node.
 	}
@@ -126,7 +130,7 @@ func (k *call) tryAt(node int, within time.Duration, try func() error) error {
 func (k *call) isFinal(err error) bool {
 	if errors.Is(err, ErrRefused) {
 		_, _, ofConnection := k.connection.state()
-		return !errors.Is(ofConnection, ErrRefused)
+		return !errors.Is(ofConnection, ErrRefused) && !errors.Is(err, k.connection.rejection)
 	}
 	return errors.Is(err, ErrBadRequest) || errors.Is(err, errInDoubt) || codeOf(err) == codeTableFull || codeOf(err) == codeEnded
 }
@@ -169,7 +173,13 @@ func (k *call) exchange(request frame, late func(frame)) (frame, error) {
 	if e.err != nil {
 		return frame{}, e.err
 	}
-	return e.answer, e.answer.failure(request.op)
+	err := e.answer.failure(request.op)
+	// When a token is replaced, its connections stay open but lose their permissions.
+	if err != nil && codeOf(err) == codeForbidden && k.client.secrets.isRotated(k.connection.token) {
+		k.connection.retire(errRotated)
+		return frame{}, errRotated
+	}
+	return e.answer, err
 }
 
 // awaitLate waits for the response to an abandoned request. The request must be in flight.

@@ -37,9 +37,12 @@ type exchange struct {
 type connection struct {
 	ready    chan struct{} // closed when the handshake succeeds or fails
 	greeting               // set before ready is closed
+	token    string        // set before ready is closed
 	wake     chan struct{} // signals the writer to check the queue
 	life     context.Context
 	close    context.CancelCauseFunc
+	// rejection is the certificate or token error that ended the node's previous connection, or nil.
+	rejection error
 
 	mu       sync.Mutex
 	queue    list.List
@@ -70,6 +73,7 @@ func connect(life context.Context, address string, config *Config, secrets *cred
 func (c *connection) open(server string, config *Config, secrets *credentials) (net.Conn, error) {
 	deadline := time.Now().Add(max(config.Timeout, time.Second))
 	secure, token := secrets.renewed()
+	c.token = token
 	if token != "" {
 		deadline = deadline.Add(tokenDelayMax)
 	}

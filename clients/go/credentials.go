@@ -41,6 +41,16 @@ func (c *credentials) renewed() (*tls.Config, string) {
 	return c.tls, c.token
 }
 
+// isRotated reloads the token file, and reports whether the current token differs from token.
+func (c *credentials) isRotated(token string) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if err := c.readToken(); err != nil {
+		c.log.warn(notRead, err)
+	}
+	return c.token != token
+}
+
 func (c *credentials) read() (problem error) {
 	if c.directory != "" {
 		if config, err := readCerts(c.directory); err != nil {
@@ -49,8 +59,12 @@ func (c *credentials) read() (problem error) {
 			c.tls = config
 		}
 	}
+	return errors.Join(problem, c.readToken())
+}
+
+func (c *credentials) readToken() error {
 	if c.tokenFile == "" {
-		return problem
+		return nil
 	}
 	text, err := os.ReadFile(c.tokenFile)
 	token := strings.TrimSpace(strings.TrimPrefix(string(text), "\uFEFF"))
@@ -60,7 +74,7 @@ func (c *credentials) read() (problem error) {
 	if err == nil {
 		c.token = token
 	}
-	return errors.Join(problem, err)
+	return err
 }
 
 // absolute makes path absolute, so that it stays valid if the working directory changes.

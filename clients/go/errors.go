@@ -22,6 +22,7 @@ var (
 	errFull       = fmt.Errorf("%w: %d calls wait already", ErrUnavailable, callsMax)
 	errSilent     = fmt.Errorf("%w: no answer in time", ErrUnavailable)
 	errRetired    = fmt.Errorf("%w: the node stops or does not answer", ErrUnavailable)
+	errRotated    = fmt.Errorf("%w: the token has been rotated", ErrUnavailable)
 	errDamaged    = fmt.Errorf("%w: the answer is damaged", ErrUnavailable)
 	errFailedOpen = fmt.Errorf("%w: the server failed open", ErrUnavailable)
 	errInDoubt    = fmt.Errorf("%w: an earlier try may have counted", ErrUnavailable)

@@ -73,7 +73,7 @@ func (k *call) isResort(err error) bool {
 
 func mayHaveCharged(err error) bool {
 	code := codeOf(err)
-	return code == 0 || code == codeUnknownOutcome || code >= codeInternal
+	return code == 0 && !errors.Is(err, errRotated) || code == codeUnknownOutcome || code >= codeInternal
 }
 
 // lastResort returns the index of the node to use for local fallback, or -1. Among the nodes that

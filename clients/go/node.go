@@ -2,6 +2,7 @@ package tollkeeper
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -34,13 +35,19 @@ type node struct {
 func (n *node) connection(life context.Context, config *Config, secrets *credentials) *connection {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+	var rejection error
 	if old := n.current; old != nil {
-		if _, failedAt, err := old.state(); err == nil || time.Since(failedAt) < redialAfter {
+		_, failedAt, err := old.state()
+		if err == nil || time.Since(failedAt) < redialAfter {
 			return old
+		}
+		if errors.Is(err, ErrRefused) {
+			rejection = err
 		}
 		n.linger(old)
 	}
 	n.current = connect(life, n.address, config, secrets)
+	n.current.rejection = rejection
 	return n.current
 }
 

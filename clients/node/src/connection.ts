@@ -12,6 +12,7 @@ import { HEADER_BYTES, Op, Reader, Writer } from "./wire";
 
 const ANSWER_BYTES_MAX = 262_144;
 const KEEP_ALIVE_MS = 30_000;
+const ROTATED = "the token has been rotated";
 
 /** Callbacks for one request. Exactly one is called, unless the connection closes first. */
 export interface Receiver {
@@ -27,7 +28,9 @@ export interface Receiver {
 /** Callbacks for changes in the connection's state. */
 export interface Events {
   /** Called when the node stops accepting new requests. Requests in flight still get responses. */
-  stopping(): void;
+  stopping(reason: string): void;
+  /** Returns whether the token has changed since the connection was opened. */
+  hasStaleToken?(): boolean;
   /** Called once when the connection closes. Pending requests get no callback of their own. */
   closed(reason: string, code?: number): void;
 }
@@ -35,6 +38,8 @@ export interface Events {
 /** A TCP, TLS or Unix socket connection. Once open, the socket does not keep the process alive. */
 export class Connection {
   isClosed = false;
+  /** Whether the token has been replaced. The connection then closes after its last response. */
+  isStale = false;
   private readonly socket: Socket;
   private readonly out = new Writer();
   private readonly pending = new Slots<{ op: number; receiver: Receiver }>();
@@ -136,10 +141,10 @@ export class Connection {
     const flags = frame.u16();
     const callId = frame.u64();
     if (op === Op.goaway) {
-      this.events.stopping();
+      this.events.stopping("the server is stopping");
       return;
     }
-    const error = op === Op.error ? failure(frame) : undefined;
+    let error = op === Op.error ? failure(frame) : undefined;
     if (error && (error.closes || callId === 0)) {
       this.close(error.message, error.code);
       return;
@@ -149,8 +154,15 @@ export class Connection {
       throw new Error("it belongs to no request");
     }
     this.pending.delete(callId);
+    // When a token is replaced, its connections stay open but lose their permissions. Treat that
+    // like a shutdown, so that the request is retried on a new connection.
+    if (error?.code === Code.forbidden && (this.isStale ||= !!this.events.hasStaleToken?.())) {
+      error = { ...error, code: Code.shuttingDown, message: ROTATED };
+      this.events.stopping(ROTATED);
+    }
     if (error) request.receiver.failed(error);
     else request.receiver.answered(frame, flags);
+    if (this.isStale && this.inFlight === 0) this.close(ROTATED);
   }
 }
 

@@ -39,12 +39,17 @@ export class Credentials {
     } catch (error) {
       problem = messageOf(error);
     }
+    return this.renewToken() ?? problem;
+  }
+
+  /** Reloads only the token file. Returns an error message if the file is unusable. */
+  renewToken(): string | undefined {
     try {
       if (this.tokenFile) this.token = tokenIn(this.tokenFile);
     } catch (error) {
-      problem = messageOf(error);
+      return messageOf(error);
     }
-    return problem;
+    return undefined;
   }
 }
 

@@ -302,13 +302,21 @@ export class Nodes {
     const { credentials } = this.settings;
     const problem = credentials.renew();
     if (problem !== undefined) this.events.unreadable(problem);
+    const { token } = credentials;
     return new Connection(node.address, credentials.tls, {
-      stopping: () => {
+      hasStaleToken: () => {
+        const reason = credentials.renewToken();
+        if (reason !== undefined) this.events.unreadable(reason);
+        return credentials.token !== token;
+      },
+      stopping: (reason) => {
         node.isStopping = true;
         node.triedAt = performance.now();
-        leave("the server is stopping");
+        leave(reason);
       },
       closed: (reason, code) => {
+        // The node has not failed, so reconnect without a pause.
+        if (node.connection?.isStale) node.triedAt = -Infinity;
         node.connection = node.hello = undefined;
         node.isStopping = false;
         if (node.isOpening) this.fail(node, reason, code);

@@ -461,6 +461,10 @@ class AsyncClient:
                 elif self._has_node_failed(refused):
                     if connection:
                         connection.retire()
+                elif refused.code == Code.FORBIDDEN and connection and self._has_stale_token(connection):
+                    # When a token is replaced, its connections stay open but lose their permissions.
+                    connection.retire()
+                    continue
                 elif refused.code == Code.TABLE_FULL and self._fail_fast:
                     self._answered_at = now
                     break
@@ -648,9 +652,16 @@ class AsyncClient:
             else:
                 connection.retire()
 
-    async def _open(self, address: Address) -> Connection:
+    def _reload_credentials(self) -> None:
         if problem := self._credentials.renew():
             self._log.warn("credentials", f"cannot read the certificates or the token, so the old ones stay: {problem}")
+
+    def _has_stale_token(self, connection: Connection) -> bool:
+        self._reload_credentials()
+        return connection.token != self._credentials.token
+
+    async def _open(self, address: Address) -> Connection:
+        self._reload_credentials()
         tls, token = self._credentials.tls, self._credentials.token
         patience = self._try_timeout + (TOKEN_DELAY if token and self._down else 0)
         opening = Connection.open(address, tls, token, requests.RETRIES | requests.SUBJECTS | requests.MAY_REORDER)

@@ -55,6 +55,7 @@ class Connection(asyncio.Protocol):
         self.address: Address = ("", 0)
         self.has_local_answers = False
         self.node = 0
+        self.token: str | None = None
         self._lost_by: Exception | None = None
         self._loop, self._process = asyncio.get_running_loop(), forks.current_process()
         self._call_ids = itertools.count(1)
@@ -72,6 +73,7 @@ class Connection(asyncio.Protocol):
     @staticmethod
     async def open(address: Address, tls: ssl.SSLContext | None, token: str | None, flags: int = 0) -> Connection:
         connection = await _connect(address, tls)
+        connection.token = token
         try:
             head = hello("tollkeeper-python", token).head
             greeting = Request(HELLO, lambda reader: reader.take("8xQ16xQ"), head, flags=flags)

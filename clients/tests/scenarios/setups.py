@@ -1,9 +1,13 @@
 """Settings, TLS, tokens, and policies that change."""
 
 import shutil
+import time
 
 from caller import Caller, equal, together, until
-from stage import POLICY, App, Port, Server, new_user, scenario
+from proxy import Proxy
+from stage import POLICY, App, Port, Server, Stage, new_user, scenario
+
+NOT_RUST = ("node", "go", "python", "java")
 
 
 def add_principal(server, name, *flags):
@@ -68,7 +72,19 @@ def a_wrong_token_or_a_missing_right_gets_500(stage):
         app.kill()
 
 
-@scenario(client_only=True, languages=("java",))
+@scenario(client_only=True, languages=NOT_RUST)
+def a_wrong_token_gets_500_although_its_rejection_outlasts_the_timeout(stage: Stage) -> None:
+    server = stage.server()
+    server.command("principal", "add", "operator", "--rights", "all")
+    slow = Proxy(server)
+    # The rejection arrives between two probes of the circuit breaker.
+    slow.on_request = lambda _: time.sleep(0.28)
+    app = stage.app(slow, token="a-wrong-token-of-some-length", timeout_ms=10)
+    until("the client has been rejected twice", lambda: slow.connections >= 3)
+    app.ask("GET /three", new_user()).refused(500)
+
+
+@scenario(client_only=True, languages=NOT_RUST)
 def a_token_is_replaced_while_its_connection_is_open(stage):
     server, token, user = stage.server(), stage.directory / "token", new_user()
     token.write_text(add_principal(server, "gateway"))
@@ -81,6 +97,20 @@ def a_token_is_replaced_while_its_connection_is_open(stage):
     app.ask("GET /three", user).refused(500)
     token.write_text(third)
     app.ask("GET /three", user).passed(0)
+
+
+@scenario(client_only=True, languages=("node", "go", "python"))
+def concurrent_requests_are_counted_once_after_a_token_is_replaced(stage: Stage) -> None:
+    server, token, user = stage.server(), stage.directory / "token", new_user()
+    token.write_text(add_principal(server, "gateway"))
+    slow = Proxy(server)
+    app = stage.app(slow, token_file=token)
+    app.ask("GET /hundred", user).passed(99)
+    token.write_text(add_principal(server, "gateway"))
+    # The delay keeps several requests in flight on the old connection.
+    slow.on_request = lambda _: time.sleep(0.01)
+    together(20, lambda _: app.ask("GET /hundred", user).has(200, {"X-Limit": "hundred"}))
+    equal(server.used("hundred", user), 21)
 
 
 def tls_server(stage, host, address=None):

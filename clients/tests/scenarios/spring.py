@@ -1,10 +1,8 @@
 """What only the Spring modules have: health, metrics, key resolvers and the replacement for RedisRateLimiter."""
 
 import json
-import time
 
 from caller import FOREVER, Caller, Response, equal, together, until
-from proxy import Proxy
 from stage import App, Server, Stage, new_user, scenario
 
 JAVA = ("java",)
@@ -82,18 +80,6 @@ def routes_for_redis_get_500_without_the_inline_permission(stage: Stage) -> None
     app = stage.app(server, token=server.command("principal", "add", "gateway", "--rights", "check,peek"))
     limited(app, "a").has(500, {"X-App": None})
     app.until_warned("inline")
-
-
-@scenario(client_only=True, languages=JAVA)
-def a_wrong_token_gets_500_although_its_rejection_outlasts_the_timeout(stage: Stage) -> None:
-    server = stage.server()
-    server.command("principal", "add", "operator", "--rights", "all")
-    slow = Proxy(server)
-    # The rejection arrives between two probes of the circuit breaker.
-    slow.on_request = lambda _: time.sleep(0.28)
-    app = stage.app(slow, token="a-wrong-token-of-some-length", timeout_ms=10)
-    until("the client has been rejected twice", lambda: slow.connections >= 3)
-    app.ask("GET /three", new_user()).refused(500)
 
 
 @scenario(shared=True, languages=JAVA, without=("spring-webflux", "spring-gateway"))
