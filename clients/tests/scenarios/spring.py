@@ -92,6 +92,15 @@ def an_exception_is_reported_with_the_status_that_an_earlier_filter_or_an_error_
             app.ask("POST /login", user).passed(remaining)
 
 
+@scenario(shared=True, languages=JAVA, without=("spring-webflux", "spring-gateway"))
+def an_asynchronous_timeout_is_reported_with_the_status_of_its_error_page(stage: Stage) -> None:
+    _, app = stage.usual()
+    for status, remaining in ((403, 5), (401, 4)):
+        user = new_user()
+        equal(app.ask("POST /login", user, time_out=1, error_page=status).status, status)
+        app.ask("POST /login", user).passed(remaining)
+
+
 @scenario(languages=JAVA, without=("spring-mvc", "spring-gateway"))
 def an_assumed_status_is_logged(stage: Stage) -> None:
     _, app = stage.usual()

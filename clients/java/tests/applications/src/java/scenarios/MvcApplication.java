@@ -19,6 +19,7 @@ import org.springframework.web.bind.annotation.RequestBody;
 import org.springframework.web.bind.annotation.RequestMapping;
 import org.springframework.web.bind.annotation.RequestMethod;
 import org.springframework.web.bind.annotation.RestController;
+import org.springframework.web.context.request.async.DeferredResult;
 import tollkeeper.Decision;
 import tollkeeper.Reply;
 import tollkeeper.TollkeeperClient;
@@ -119,6 +120,11 @@ public class MvcApplication {
   String errorPage(HttpServletRequest request, HttpServletResponse response) {
     response.setStatus(Common.status(request.getHeader("X-Error-Page")));
     return "error";
+  }
+
+  @PostMapping(path = "/login", headers = "X-Time-Out")
+  DeferredResult<String> timeOut() {
+    return new DeferredResult<>(1L);
   }
 
   @PostMapping("/-/call")

@@ -140,6 +140,10 @@ class ReportingResponse extends HttpServletResponseWrapper {
     }
   }
 
+  boolean hasUnreportedError() {
+    return deferredError != 0 && awaitsReport();
+  }
+
   /** Reports the status of a deferred error, unless an error page has reported its own. */
   void reportDeferredError() {
     if (deferredError != 0) {

@@ -84,7 +84,7 @@ public final class TollkeeperFilter implements Filter {
       var limited = new LimitedResponse(response, admission, defersErrors);
       chain.doFilter(request, limited);
       if (request.isAsyncStarted()) {
-        request.getAsyncContext().addListener(new CompletionListener(response, admission));
+        request.getAsyncContext().addListener(new CompletionListener(limited, admission));
         isAsync = true;
       } else {
         limited.report(response.getStatus());
@@ -130,11 +130,11 @@ public final class TollkeeperFilter implements Filter {
   }
 
   /** Ends an asynchronous request. The container also completes one that fails or times out. */
-  private record CompletionListener(HttpServletResponse response, Admission admission)
+  private record CompletionListener(LimitedResponse response, Admission admission)
       implements AsyncListener {
     @Override
     public void onComplete(AsyncEvent event) {
-      admission.report(response.getStatus());
+      response.report(response.getStatus());
       admission.close();
     }
 

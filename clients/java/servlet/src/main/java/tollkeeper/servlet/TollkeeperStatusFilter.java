@@ -12,6 +12,9 @@ import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executor;
+import java.util.concurrent.TimeUnit;
 import tollkeeper.Admission;
 
 /**
@@ -24,10 +27,25 @@ import tollkeeper.Admission;
 public final class TollkeeperStatusFilter implements Filter, ServletRequestListener {
   private static final String ATTRIBUTE = "tollkeeper.reports";
 
+  /**
+   * Waits for an error page to start. Tomcat destroys an asynchronous request before that page, and
+   * sends no later event if there is no such page.
+   */
+  private static final Executor AFTER_ERROR_PAGE =
+      CompletableFuture.delayedExecutor(1, TimeUnit.SECONDS, Runnable::run);
+
   /** The admissions of one request, and the response of its first dispatch. */
   private static final class Reports {
     final List<Admission> admissions = new ArrayList<>();
     ReportingResponse response;
+    volatile boolean isAsync;
+    volatile boolean hasErrorPage;
+
+    void reportUnlessErrorPage() {
+      if (!hasErrorPage) {
+        response.reportDeferredError();
+      }
+    }
   }
 
   /** Creates the filter. */
@@ -49,8 +67,13 @@ public final class TollkeeperStatusFilter implements Filter, ServletRequestListe
   @Override
   public void requestDestroyed(ServletRequestEvent event) {
     if (event.getServletRequest().getAttribute(ATTRIBUTE) instanceof Reports reports
-        && reports.response != null) {
-      reports.response.reportDeferredError();
+        && reports.response != null
+        && reports.response.hasUnreportedError()) {
+      if (reports.isAsync) {
+        AFTER_ERROR_PAGE.execute(reports::reportUnlessErrorPage);
+      } else {
+        reports.response.reportDeferredError();
+      }
     }
   }
 
@@ -66,6 +89,8 @@ public final class TollkeeperStatusFilter implements Filter, ServletRequestListe
     var reporting = new ReportingResponse(httpResponse, reports.admissions, isFirstDispatch);
     if (isFirstDispatch) {
       reports.response = reporting;
+    } else if (request.getDispatcherType() == DispatcherType.ERROR) {
+      reports.hasErrorPage = true;
     }
     try {
       chain.doFilter(request, reporting);
@@ -73,7 +98,9 @@ public final class TollkeeperStatusFilter implements Filter, ServletRequestListe
       reporting.recordError(HttpServletResponse.SC_INTERNAL_SERVER_ERROR);
       throw e;
     }
-    if (!request.isAsyncStarted()) {
+    if (request.isAsyncStarted()) {
+      reports.isAsync = true;
+    } else {
       reporting.report(reporting.getStatus());
     }
   }
