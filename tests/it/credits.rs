@@ -185,12 +185,18 @@ fn a_batch_warns_about_a_debt_that_it_ignores_or_adds_to_another() {
         let body = json!({ "rows": Vec::from_iter(rows) }).to_string();
         let report = http::post(daemon.admin, "/v1/credits/batch", &body).json();
         let rows = report["rows"].as_array().unwrap().iter();
-        rows.map(|row| row["warning"].to_string().contains("this `debt` is")).collect()
+        rows.map(|row| row["warning"].to_string().contains("this row's debt is")).collect()
     };
 
     assert_eq!(warnings(&[("acme", "a1"), ("b", "b1"), ("acme", "a2")]), [false, false, true]);
     assert_eq!(warnings(&[("acme", "a2"), ("b", "b1"), ("b", "b2")]), [true, false, true]);
     assert_eq!(answer(&daemon, SHOW)["balance"], -40);
+
+    operate(&daemon, GRANT).assert_success();
+    assert_eq!(warnings(&[("acme", "a3")]), [true], "the earlier debt was paid off");
+    let file = directory.write("f", "limit,key,id,amount,used\nshop.credits,account=b,b3,9,29\n");
+    let output = operate(&daemon, &format!("credits import {file}")).assert_success();
+    assert!(output.stderr.contains("this row's debt is added"), "{output:?}");
 }
 
 /// Regression: 0 and numbers of twelve digits had an apostrophe.

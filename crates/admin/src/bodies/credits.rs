@@ -35,7 +35,7 @@ pub struct CreditRow {
 
 impl CreditRow {
     /// The start of a warning about `debt`, which follows any other warning of the row.
-    pub const DEBT_WARNING: &str = "this `debt` is";
+    pub const DEBT_WARNING: &str = "this row's debt is";
 }
 
 /// The ledger of a grant or a customer, in which `granted = used + expired + revoked + balance`.

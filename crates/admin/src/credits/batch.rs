@@ -112,7 +112,7 @@ fn dry_run_rows(
     (credit_changes, report)
 }
 
-/// Finds the grants whose `debt` will not be their customer's debt, and returns the reasons by index.
+/// Finds the grants whose debt is ignored or may be counted twice, and returns the reasons by index.
 fn find_debt_problems(
     service: &Service,
     credit_changes: &[CreditChange],
@@ -122,16 +122,17 @@ fn find_debt_problems(
     let mut problems = BTreeMap::new();
     for (index, change) in credit_changes.iter().enumerate() {
         let CreditChange::Grant(grant) = change else { continue };
-        if grant.debt == 0 {
+        if grant.debt == 0 && grant.used <= grant.amount {
             continue;
         }
 
-        let known = service.state().credits().balance(grant.key).map_or(0, |known| known.debt());
+        let known = service.state().credits().balance(grant.key).map(|known| known.debt());
         if matches!(simulation.outcomes[index], Ok(CreditChangeOutcome::Applied)) {
-            if !debtors.insert(grant.key) || known > 0 {
-                problems.insert(index, "added to a debt that the customer already has");
+            // A balance without debt may have paid off the same debt from an earlier import.
+            if !debtors.insert(grant.key) || known.is_some() {
+                problems.insert(index, "added to a balance that may already include that debt");
             }
-        } else if known != grant.debt && !debtors.contains(&grant.key) {
+        } else if grant.debt > 0 && known != Some(grant.debt) && !debtors.contains(&grant.key) {
             problems.insert(index, "ignored, because the server already knows the grant's id");
         }
     }
