@@ -6,18 +6,21 @@ The fixed address is that of the leader for a transfer, and of a follower for a 
 
 - An idle key gets 3 requests before and 4 afterwards, under a limit of 5. The answers must be those of Redis.
 - A busy key gets up to 10 requests per second. Its remaining counts show acknowledged requests that were *lost*,
-  and *extra* charges whose reply never arrived. Only a kill may cause an extra charge or, with early replies, a loss.
+  and *extra* charges whose reply never arrived. A kill may cause one extra charge or, with early replies, a loss.
+
+A transfer may cause neither, except that Redisson closes its own busy connections when it discovers a new master.
+Its extra charge must then coincide with a resend in Redisson's log or, without retries, with a response timeout.
 
 Every client must recover. With early replies, discovery must lead to the new leader. No node may warn of a command.
-$ONLY picks the clients whose names have this text. With $VERBOSE, the libraries' logs are shown.
+$ONLY picks the clients whose names have this text. With $VERBOSE, the libraries' logs are shown after each failover.
 
 These callers extend the protocol of limiters.py. Given a port as an argument, a caller serves each connection to
 that port concurrently. In place of the server's port, a line may have {"mode": …, "ports": […]}.
 """
 import json
 import os
+import re
 import socket
-import subprocess
 import sys
 import threading
 import time
@@ -28,7 +31,7 @@ from itertools import pairwise, product
 from multiprocessing.pool import ThreadPool
 
 from compiled import compiled_callers
-from servers import Redis, Tollkeeper, cluster, free_port, is_open, spawn, until
+from servers import TEMP, Redis, Tollkeeper, cluster, free_port, is_open, spawn, until
 
 # Nothing refills during a failover, and the busy key's limit is never reached.
 WINDOW_SECONDS, BUSY_LIMIT = 1_000_000, 2000
@@ -40,6 +43,10 @@ LOAD_SECONDS_MIN = 6
 # A client has recovered after this many consecutive decisions.
 DECISIONS_MIN = 10
 COMMANDS = list(compiled_callers())
+CALLER_LOG = TEMP / "callers.log"
+# Captures the key of a resent tryAcquire, whose last arguments are the cost, the time and a random ID.
+RESEND = re.compile(r"response timeout\. new attempt .*?, 5, (.+?), \{.*, 1, \d+, \[")
+NO_RETRIES = "Redisson, no retries"
 Answer = bool | int | str
 faults: list[str] = []
 
@@ -72,6 +79,9 @@ class Trial:
         self.counts: list[int] = []
         self.times: list[float] = []
         self.errors: list[str] = []
+        # The size of the log and the number of errors at each decision.
+        self.log_offsets: list[int] = []
+        self.error_counts: list[int] = []
         assert self.call_busy_key(), (client.name, self.errors)
 
     def call_busy_key(self) -> bool:
@@ -80,6 +90,8 @@ class Trial:
             self.errors.append(answer)
             return False
         self.counts.append(answer)
+        self.log_offsets.append(CALLER_LOG.stat().st_size)
+        self.error_counts.append(len(self.errors))
         self.times.append(time.monotonic())
         return True
 
@@ -100,6 +112,16 @@ class Trial:
     def extra(self) -> int:
         return sum(max(before - after - 1, 0) for before, after in pairwise(self.counts))
 
+    @property
+    def unexplained(self) -> int:
+        """Counts the extra charges for which Redisson reported no resend or timeout between the same two decisions."""
+        log, key, total = CALLER_LOG.read_bytes(), f"{self.client.name}, {self.event}, busy", 0
+        for (before, after), offsets, errors in zip(*map(pairwise, (self.counts, self.log_offsets, self.error_counts)), strict=True):
+            resends = RESEND.findall(log[slice(*offsets)].decode(errors="replace")).count(key)
+            timeouts = sum("RedisResponseTimeoutException" in error for error in self.errors[slice(*errors)])
+            total += max(before - after - 1 - resends - timeouts, 0)
+        return total
+
     def __str__(self) -> str:
         gap = max(after - before for before, after in pairwise(self.times))
         return f"  {self.client.name:31} no decision for {gap:4.1f} s, {len(self.errors):3} failed, {self.lost} lost, {self.extra} extra"
@@ -110,12 +132,18 @@ def connect(modes: dict[str, list[int]]) -> Iterator[list[Client]]:
     processes, clients = [], []
     for command in COMMANDS:
         port = free_port()
-        processes.append(spawn(*command, port, stderr=None if "VERBOSE" in os.environ else subprocess.DEVNULL))
+        with CALLER_LOG.open("ab") as log:
+            processes.append(spawn(*command, port, stderr=log, env=os.environ | {"REDISSON_LOG_LEVEL": "DEBUG"}))
         setups = until("a caller", lambda port=port: Connection(port)).setups
         clients += [Client(port, setup, mode, ports) for setup in setups for mode, ports in modes.items()]
-    yield [client for client in clients if os.environ.get("ONLY", "") in client.name]
-    for process in processes:
-        process.kill()
+    try:
+        yield [client for client in clients if os.environ.get("ONLY", "") in client.name]
+    finally:
+        for process in processes:
+            process.kill()
+        if "VERBOSE" in os.environ:
+            sys.stderr.write(CALLER_LOG.read_text(errors="replace"))
+        CALLER_LOG.unlink()
 
 
 def fail_over(event: str, clients: list[Client], change: Callable[[], object]) -> list[Trial]:
@@ -211,10 +239,16 @@ def check(trial: Trial, reply: str, kind: str, expected: str) -> Iterator[str]:
         yield f"got {trial.idle_answers}, not {expected}"
     if trial.lost and not (is_kill and reply == "early"):
         yield "has lost charges"
-    if trial.extra > (1 if is_kill else 0):
+    closes_busy_connections = trial.client.setup.startswith("Redisson") and trial.client.mode != "fixed"
+    if trial.extra > (1 if is_kill or closes_busy_connections else 0):
         yield "was charged twice"
+    elif not is_kill and trial.unexplained:
+        yield "was charged twice without a resend or a timeout"
+    if trial.client.setup == NO_RETRIES and trial.extra > len(trial.errors):
+        yield "has more charges than calls"
     # Outside cluster mode, Jedis does not retry a command on a connection that the former leader has closed.
     may_fail_once = reply == "early" and "Jedis" in trial.client.setup and trial.client.mode != "cluster"
+    may_fail_once |= trial.client.setup == NO_RETRIES and (closes_busy_connections or reply == "early")
     if not is_kill and len(trial.errors) > (1 if may_fail_once else 0):
         yield f"has failed: {trial.errors}"
 

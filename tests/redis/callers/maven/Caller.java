@@ -54,7 +54,8 @@ final class Caller {
           "Spring Cloud Gateway", Caller::spring,
           "Bucket4j, Lettuce", Caller::bucket4jOnLettuce,
           "Bucket4j, Jedis", Caller::bucket4jOnJedis,
-          "Redisson", Caller::redisson);
+          "Redisson", target -> redisson(target, true),
+          "Redisson, no retries", target -> redisson(target, false));
   private static final Map<List<Object>, Limiter> LIMITERS = new ConcurrentHashMap<>();
 
   private interface Limiter {
@@ -166,19 +167,27 @@ final class Caller {
     };
   }
 
-  private static Limiter redisson(Target target) {
+  private static Limiter redisson(Target target, boolean retries) {
     var config = new Config();
     var urls = target.urls().toArray(String[]::new);
-    switch (target.mode()) {
-      case SENTINEL -> config.useSentinelServers().setMasterName(MASTER).addSentinelAddress(urls);
-      case CLUSTER -> config.useClusterServers().addNodeAddress(urls);
-      default -> config.useSingleServer().setAddress(urls[0]);
+    var servers =
+        switch (target.mode()) {
+          case FIXED -> config.useSingleServer().setAddress(urls[0]);
+          case SENTINEL ->
+              config.useSentinelServers().setMasterName(MASTER).addSentinelAddress(urls);
+          case CLUSTER -> config.useClusterServers().addNodeAddress(urls);
+        };
+    if (!retries) {
+      servers.setRetryAttempts(0);
     }
     var client = Redisson.create(config);
+    var configuredKeys = new ConcurrentHashMap<String, Boolean>();
 
     return (key, limit, seconds) -> {
       var limiter = client.getRateLimiter(key);
-      limiter.trySetRate(RateType.OVERALL, limit, Duration.ofSeconds(seconds));
+      // Redisson never resends trySetRate, so keep that command out of the load during a failover.
+      configuredKeys.computeIfAbsent(
+          key, unused -> limiter.trySetRate(RateType.OVERALL, limit, Duration.ofSeconds(seconds)));
       return limiter.tryAcquire() ? limiter.availablePermits() : false;
     };
   }
