@@ -72,7 +72,8 @@ impl PastKeys {
         self.differs(log_attrs_digests(api))
     }
 
-    fn differs(&self, (name, current): (u64, u64)) -> bool {
+    fn differs(&self, setting: (u64, u64)) -> bool {
+        let (name, current) = setting;
         self.0.iter().any(|digests| digests.0.get(&name).is_some_and(|past| *past != current))
     }
 }
