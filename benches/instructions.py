@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from frontend_clients import Client, envoy, forward_auth, json_check, redis
-from servers import Node, planned, start
+from servers import Node, planned, require, start
 
 RISE_MAX = 1.1
 MAIN_THREAD = "-01"
@@ -160,7 +160,10 @@ def send(case: Case, client: str, folder: str, ports: list[int], checks: int) ->
     if case.as_client:
         # Callgrind is too slow for the clients' default deadline.
         bench += ["--as-client", "--deadline=30s"]
-    subprocess.run(bench, cwd=folder, check=True, stdout=subprocess.DEVNULL)
+    done = subprocess.run(bench, cwd=folder, check=False, capture_output=True, text=True)
+    # On a full limit, new keys get local fallback decisions, which `bench` counts as errors.
+    is_expected = "failed open" in done.stderr if case.policy == FULL_LIMIT else done.returncode == 0
+    require(is_expected, f"{case.name}: bench exited {done.returncode}: {done.stderr}")
 
 
 def open_account(customer: Customer, node: Node) -> None:
