@@ -169,6 +169,33 @@ fn a_repeated_debt_counts_once_and_an_ambiguous_debt_is_refused() {
     }
 }
 
+/// Regression: a customer's debts on different limits were treated as one repeated debt.
+#[test]
+fn each_balance_of_a_customer_has_its_own_debt() {
+    let directory = Directory::new("credits-debt-per-balance");
+    let policy = format!("{POLICY}limit.gems = {{ per = ['account'], prepaid = true }}\n");
+    let daemon = starting(&directory, &policy, &[]).wait_ready();
+    let limits = ["shop.credits", "other.coins", "other.gems"];
+    let debts = [("equal", [20, 20, 20]), ("different", [20, 7, 0])];
+
+    let mut text = "limit,key,id,amount,used,debt\n".to_owned();
+    for grant in 1..=2 {
+        for (account, debts) in debts {
+            for (limit, debt) in limits.iter().zip(debts) {
+                text += &format!("{limit},account={account},{account}{grant},9,9,{debt}\n");
+            }
+        }
+    }
+    operate(&daemon, &format!("credits import {}", directory.write("f", &text))).assert_success();
+
+    for (account, debts) in debts {
+        for (limit, debt) in limits.iter().zip(debts) {
+            let statement = answer(&daemon, &format!("credits show {limit} account={account}"));
+            assert_eq!(statement["balance"], -debt, "{limit} of {account}");
+        }
+    }
+}
+
 /// Regression: a debt that was stated twice was doubled, and that of a known grant was dropped,
 /// without a warning.
 #[test]

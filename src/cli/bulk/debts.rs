@@ -33,7 +33,7 @@ pub(super) enum AmbiguousDebt {
 /// The debts in one file.
 #[derive(Default)]
 pub(super) struct Debts {
-    /// Keyed by a digest of the customer.
+    /// Keyed by a digest of the limit and the customer, because each balance has its own debt.
     customers: HashMap<u64, CustomerRows>,
     /// The records that must be rewritten before they are sent, by their index in the file.
     rewrites: BTreeMap<usize, Rewrite>,

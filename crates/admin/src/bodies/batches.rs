@@ -81,7 +81,7 @@ pub struct RowOutcome {
     /// The record's `id` in lists.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// The `id` of the account, for an identity with a tier. For a grant, the customer's hash.
+    /// The `id` of the account, for an identity with a tier. For a grant, an id of its balance.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub account_id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -188,7 +188,9 @@ fn row_outcome(
     {
         let change_outcome = (*change_outcome)?;
         if let CreditChange::Grant(grant) = change {
-            outcome.account_id = Some(format!("{:016x}", grant.series.subject_hash(grant.key)));
+            // A customer has the same hash in all limits with the same `per`.
+            let customer = grant.series.subject_hash(grant.key);
+            outcome.account_id = Some(format!("{:016x}.{customer:016x}", grant.series.0));
             outcome.warning = grant_warning(grant, change_outcome, now).map(str::to_owned);
         }
     }
