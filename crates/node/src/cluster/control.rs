@@ -436,8 +436,9 @@ impl ClusterControl for ClusterBridge {
         self.on_cluster_thread(|cluster_node| async move {
             cluster_node.check_removal(node)?;
             let removal = service.removal(node);
-            if let Some(died_at) = died_at {
-                removal.record_death(died_at).await?;
+            match died_at {
+                Some(died_at) => removal.record_death(died_at).await?,
+                None => removal.withdraw_death().await?,
             }
             if !service.absence_detector().record_removal_gap(node).await {
                 return Err(CommandError::RemovalGapNotRecorded);

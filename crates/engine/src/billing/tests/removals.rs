@@ -50,6 +50,7 @@ fn a_gap_lasts_from_the_last_flush_until_the_death_or_the_removal() {
         ("marked as away later", &[last_response(29, 27), away, died], Some((27, 31))),
         ("an older response", &[last_response(29, 27), last_response(9, 8), died], Some((27, 31))),
         ("a corrected statement", &[died, TotalsEvent::Died(LOST, NOON + 90)], Some((0, 91))),
+        ("a withdrawn statement", &[died, TotalsEvent::Died(LOST, 0)], Some((0, 605))),
         ("a statement before the last contact", &[last_response(31, 27), died], Some((27, 605))),
         ("a response after the statement", &[died, last_response(31, 27)], Some((27, 605))),
         ("the node serves again", &[died, state(ServingState::Serving)], Some((20, 605))),
@@ -62,6 +63,15 @@ fn a_gap_lasts_from_the_last_flush_until_the_death_or_the_removal() {
         }
         assert_eq!(remove(&node), expected, "{case}");
     }
+}
+
+/// Regression: a removal without a time of death used the time of an earlier, failed removal.
+#[test]
+fn a_preview_without_a_time_of_death_ignores_an_earlier_statement() {
+    let node = cluster();
+    send(&node, TotalsEvent::Died(LOST, NOON + 30));
+    let span = node.state.totals().head().removal_span(LOST, None, node.second()).unwrap();
+    assert_eq!((span.from, span.to), (NOON, NOON + 605));
 }
 
 #[test]

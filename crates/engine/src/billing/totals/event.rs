@@ -53,7 +53,7 @@ pub enum TotalsEvent<'a> {
     SyncState(u64, MemberSyncState),
     /// Records the last response of a member that has fallen silent. Requires format 8.
     LastResponse(u64, LastResponse),
-    /// Records an operator's statement that a member's process died in this Unix second. Requires
-    /// format 8.
+    /// Records an operator's statement that a member's process died in this Unix second. A time
+    /// before the member's last contact, such as 0, withdraws the statement. Requires format 8.
     Died(u64, u32),
 }

@@ -439,7 +439,7 @@ fn span_around_last_flush(share_holder: &QuotaShareHolder, now: Now) -> Span {
 
 impl SavedTotals {
     /// Returns the span of the gap that removing `node` at `now` leaves, or `None` if the node has
-    /// no deferred writes. `died_at` takes the place of a recorded time of death.
+    /// no deferred writes. The gap ends early if the node's process died at `died_at`.
     pub fn removal_span(&self, node: u64, died_at: Option<u32>, now: u32) -> Option<Span> {
         let known = self.sync_states.get(&node);
         let serving_since = known
@@ -449,7 +449,7 @@ impl SavedTotals {
         let from = serving_since.into_iter().chain(disconnected_since).min()?.min(now);
 
         let contact = known.map(|known| known.contact).unwrap_or_default();
-        let to = match died_at.or(contact.died_at) {
+        let to = match died_at {
             Some(died_at) => died_at.max(contact.proposed_at).saturating_add(DEATH_MARGIN_SECS),
             None => now.saturating_add(REMOVAL_NOTIFIED_WITHIN_SECS),
         };
@@ -460,7 +460,8 @@ impl SavedTotals {
 /// Forgets `node`. If it may have had deferred writes, records a gap in every series that was live
 /// during that time.
 fn record_removal(head: &mut SavedTotals, node: u64, now: u32) {
-    let span = head.removal_span(node, None, now);
+    let died_at = head.sync_states.get(&node).and_then(|known| known.contact.died_at);
+    let span = head.removal_span(node, died_at, now);
     head.sync_states.remove(&node);
     head.disconnected_since.remove(&node);
     let Some(span) = span else { return };

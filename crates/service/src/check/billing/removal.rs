@@ -42,6 +42,10 @@ pub enum TimeOfDeathError {
     BeforeLastContact { node: u64, died_at: UtcTime, last_contact: UtcTime },
     #[error("the time of death was not recorded, and node {0} is still a member; try again")]
     NotRecorded(u64),
+    #[error(
+        "an earlier time of death was not withdrawn, and node {0} is still a member; try again"
+    )]
+    NotWithdrawn(u64),
 }
 
 /// A handle for the billing side of one member's removal. Use it on the leader.
@@ -92,9 +96,25 @@ impl Removal<'_> {
         Err(TimeOfDeathError::NotRecorded(self.node))
     }
 
+    /// Withdraws the time of death that a failed removal has recorded, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log did not record the withdrawal.
+    pub async fn withdraw_death(self) -> Result<(), TimeOfDeathError> {
+        let Some(log) = self.core.log() else { return Ok(()) };
+        if self.recorded_death().is_some() {
+            self.detector.member_sync.commit_events(log, &[TotalsEvent::Died(self.node, 0)]).await;
+        }
+        match self.recorded_death() {
+            Some(_) => Err(TimeOfDeathError::NotWithdrawn(self.node)),
+            None => Ok(()),
+        }
+    }
+
     /// Returns the gap that removing the member now would leave.
     pub fn expected_gap(self) -> Option<Span> {
-        self.span(None)
+        self.span(self.recorded_death())
     }
 
     /// Waits until the gap of a completed removal is recorded, and returns the gap as the totals
@@ -109,6 +129,10 @@ impl Removal<'_> {
         let spans = gaps.filter(|gap| gap.cause == GapCause::NodeLost).map(|gap| gap.span);
         let overlapping = spans.filter(|span| span.from <= expected.to && expected.from <= span.to);
         overlapping.reduce(Span::union).unwrap_or(expected)
+    }
+
+    fn recorded_death(self) -> Option<u32> {
+        self.detector.member_sync.state_of(self.node)?.contact.died_at
     }
 
     fn span(self, died_at: Option<u32>) -> Option<Span> {
