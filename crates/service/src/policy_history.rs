@@ -63,6 +63,10 @@ pub struct PolicyConflict {
 impl PolicyConflict {
     /// The start of the message, by which the CLI recognizes a conflict. It must not change.
     pub const PREFIX: &'static str = "another policy change came first";
+
+    /// The message if a cluster cannot detect conflicts yet. The CLI recognizes this one too.
+    pub const NO_HISTORY: &'static str =
+        "`replaces` needs the policy history, which starts once all nodes are upgraded";
 }
 
 /// The stored policies, oldest first. Cloning copies no policy text.

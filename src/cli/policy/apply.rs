@@ -139,8 +139,16 @@ impl Apply {
             client.print_progress(&format!("`policy rollback` cannot undo this change: {reason}"));
         }
 
-        let request = client.request(self.path.display().to_string(), files, running.sequence);
-        let (applied, json) = match client.submit(&request) {
+        let submit = |replaces: Option<u64>| {
+            client.submit(&client.request(self.path.display().to_string(), files, replaces))
+        };
+        let mut answer = submit(running.sequence);
+        // At the end of an upgrade, a follower can offer the history before the leader starts it.
+        if watch.is_none() && answer.as_ref().is_err_and(lacks_history) {
+            client.print_progress("`policy rollback` cannot undo this change: there is no history");
+            answer = submit(None);
+        }
+        let (applied, json) = match answer {
             Ok(answer) => answer,
             Err(error) if is_conflict(&error) => {
                 print_warning(&format!("{}; replacing that one instead", client.conflict_text()));
@@ -440,6 +448,10 @@ fn apply_warning(policy: &Policy) -> Option<String> {
 
 fn is_conflict(error: &AdminError) -> bool {
     matches!(error, AdminError::Refused(message) if message.starts_with(PolicyConflict::PREFIX))
+}
+
+fn lacks_history(error: &AdminError) -> bool {
+    matches!(error, AdminError::Refused(message) if message.contains(PolicyConflict::NO_HISTORY))
 }
 
 fn refuse(problem: &str) -> ExitCode {

@@ -18,7 +18,7 @@ use tollkeeper_engine::key::Seed;
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::logging;
 use tollkeeper_policy::{ChangeResult, LoadErrors};
-use tollkeeper_service::{PolicyMetadata, Service};
+use tollkeeper_service::{PolicyConflict, PolicyMetadata, Service};
 
 use crate::StartError;
 use crate::host::ServiceHost;
@@ -52,7 +52,7 @@ pub(super) enum PolicyRefusal {
     Invalid(LoadErrors),
     #[error(transparent)]
     OutdatedMember(OutdatedMember),
-    #[error("`replaces` needs the policy history, which starts once all nodes are upgraded")]
+    #[error("{}", PolicyConflict::NO_HISTORY)]
     NoHistory,
     /// The change was committed, but refused during apply.
     #[error(transparent)]
