@@ -230,6 +230,15 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperCallersUnserved"}', value: 1}]
+  # A caller sends its checks to the admin port, and names an unknown API.
+  - interval: 1m
+    input_series:
+      - *up
+      - {series: 'tollkeeper_unserved_total{protocol="admin",cause="not_found"}', values: 0x10 1+1x19}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperCallersUnserved"}', value: 1}]
   # Clients probe for a command on connect. Then every call from a low-traffic limiter is an unknown command.
   - interval: 1m
     input_series:

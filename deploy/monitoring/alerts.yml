@@ -272,6 +272,7 @@ groups:
         # only above one per second, or above 5% of the port's requests.
         expr: >-
           sum by (job, protocol, cause) (rate(tollkeeper_unserved_total{protocol!="admin",cause!~"unknown_command|given_up"}[2m])) > 0
+          or sum by (job, protocol, cause) (rate(tollkeeper_unserved_total{protocol="admin",cause="not_found"}[2m])) > 0
           or sum by (job, protocol, cause) (rate(tollkeeper_unserved_total{cause="unknown_command"}[2m]))
           > on (job, protocol) group_left clamp_max(sum by (job, protocol) (rate(tollkeeper_requests_total[2m])) / 20, 1)
         for: 5m

@@ -379,11 +379,14 @@ fn a_watch_notices_a_missing_api_and_missing_traffic() {
     assert!(idle.stderr.contains("too little traffic to judge: `shop` had 0 of"), "{idle:?}");
 
     let renamed = directory.write("renamed.toml", &policy(5000, "user").replace("shop", "store"));
-    let output = under_traffic(daemon.address_for("http"), || {
-        policy_command(daemon.admin, &["apply", &renamed, "--watch", "1min"])
-    });
-    assert!(output.code == 1 && output.stderr.contains("the http protocol rose"), "{output:?}");
-    assert_eq!(running_text(daemon.admin), policy(5000, "user"));
+    for (port, address) in [("http", daemon.address_for("http")), ("admin", daemon.admin)] {
+        let output = under_traffic(address, || {
+            policy_command(daemon.admin, &["apply", &renamed, "--watch", "1min"])
+        });
+        let rise = format!("the {port} protocol rose");
+        assert!(output.code == 1 && output.stderr.contains(&rise), "{output:?}");
+        assert_eq!(running_text(daemon.admin), policy(5000, "user"));
+    }
 }
 
 #[test]

@@ -146,17 +146,36 @@ fn an_unknown_api_or_class_is_counted_logged_and_raises_an_alarm_at_every_fronte
         let answer = http::send_request(port(&daemon, "http"), "POST", "/v1/check", &json, body);
         assert_eq!(answer.unwrap().status, 400);
     }
+    // The admin port serves checks too, but its other routes are for operators.
+    for (path, api) in [("/v1/check", "admin_api"), ("/v1/peek", "typo")] {
+        let body = format!(r#"{{"api":"{api}","class":"a"}}"#);
+        assert_eq!(http::post(daemon.admin, path, &body).status, 400);
+    }
     let commands = b"TOLL.CHECK resp_api GET /\r\nTOLL.RESERVE resp_api GET /\r\nQUIT\r\n";
     assert!(send(port(&daemon, "resp"), commands).starts_with("-ERR API is 'resp_api'"));
     let descriptors = vec![grpc::descriptor(&[("a", "b")])];
     let call = Call { domain: "envoy_api".into(), descriptors, hits_addend: 0 };
     grpc::Client::connect(&daemon).call(&call).unwrap_err();
 
-    let counts =
-        ["binary not_found 2", "resp not_found 2", "http not_found 2", "envoy not_found 1"];
+    let counts = [
+        "binary not_found 2",
+        "admin not_found 1",
+        "resp not_found 2",
+        "http not_found 2",
+        "envoy not_found 1",
+    ];
     assert_eq!(unserved(&daemon), counts);
     let status = daemon.admin_command(&["status"]).stdout;
-    for name in ["binary_api", "binary_class", "http_api", "http_class", "resp_api", "envoy_api"] {
+    assert_reported(&daemon, "admin_api");
+    for name in [
+        "binary_api",
+        "binary_class",
+        "admin_api",
+        "http_api",
+        "http_class",
+        "resp_api",
+        "envoy_api",
+    ] {
         let is_alarm = |line: &str| line.starts_with("alarm ") && line.contains(name);
         assert!(status.lines().any(is_alarm), "{name}: {status}");
         until(name, || daemon.log().contains(name));

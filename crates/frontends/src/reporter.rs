@@ -58,17 +58,19 @@ impl UnservedReporter {
 
     /// Reports a request that got an error response, unless an operator sent it to the admin port.
     pub(super) fn report_request(&self, cause: UnservedCause, detail: &dyn Display) {
-        if self.0.as_ref().is_some_and(|account| account.protocol != Protocol::Admin) {
+        if !self.is_admin_port() {
             self.report(cause, detail);
         }
     }
 
-    /// Reports a request for an API or class that the policy does not have, unless an operator sent
-    /// it to the admin port.
+    pub(super) fn is_admin_port(&self) -> bool {
+        self.0.as_ref().is_some_and(|account| account.protocol == Protocol::Admin)
+    }
+
+    /// Reports a request for an API or class that the policy does not have.
     #[cold]
     pub(super) fn report_unknown_name(&self, detail: &dyn Display) {
-        if let Some(account) = self.0.as_ref().filter(|account| account.protocol != Protocol::Admin)
-        {
+        if let Some(account) = &self.0 {
             account.connections.unserved.record_unknown_name(Some(account.address), detail);
         }
     }

@@ -38,9 +38,9 @@ pub(super) struct Watch {
     baseline: TrafficCounts,
     /// The APIs that need enough checks for the policy to pass.
     changed_apis: Vec<String>,
-    /// A binary client gets a harmless error for each stale handle. Errors of that protocol are
-    /// therefore judged only if the policy removes an API or a class.
-    judges_binary_errors: bool,
+    /// A binary client gets a harmless error for each stale handle, and an operator gets one for
+    /// each mistake. Errors on their ports are judged only if the policy removes an API or a class.
+    judges_all_ports: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -83,7 +83,7 @@ impl Watch {
             baseline.merge(&traffic.recent);
         }
         let changed_apis = preview.changed_apis();
-        Self { duration, baseline, changed_apis, judges_binary_errors: preview.removes_handles() }
+        Self { duration, baseline, changed_apis, judges_all_ports: preview.removes_handles() }
     }
 
     pub(super) fn announcement(&self) -> String {
@@ -132,7 +132,7 @@ impl Watch {
         let apis = observed.apis.iter().map(|(api, after)| {
             (format!("denials and errors of `{api}`"), self.baseline.apis.get(api), *after)
         });
-        let is_judged = |name: &str| self.judges_binary_errors || name != "binary";
+        let is_judged = |name: &str| self.judges_all_ports || !matches!(name, "binary" | "admin");
         let protocols = observed.protocols.iter().filter(|(name, _)| is_judged(name));
         let protocols = protocols.map(|(name, after)| {
             (format!("errors of the {name} protocol"), self.baseline.protocols.get(name), *after)
@@ -224,7 +224,7 @@ mod tests {
     fn counts(rows: &[(&str, u64, u64)]) -> TrafficCounts {
         let mut counts = TrafficCounts::default();
         for &(name, failed, requests) in rows {
-            let is_protocol = ["http", "binary"].contains(&name);
+            let is_protocol = ["http", "binary", "admin"].contains(&name);
             let group = if is_protocol { &mut counts.protocols } else { &mut counts.apis };
             group.insert(name.to_owned(), RequestCounts { requests, failed });
         }
@@ -236,7 +236,7 @@ mod tests {
             duration: Duration::ZERO,
             baseline: counts(before),
             changed_apis: vec!["shop".to_owned()],
-            judges_binary_errors: false,
+            judges_all_ports: false,
         };
         match watch.judge(&counts(after)) {
             WatchOutcome::Passed(_) => "passed",
@@ -271,6 +271,7 @@ mod tests {
         let shop = ("shop", 0, 50);
         assert_eq!(verdict(&[shop], &[shop, ("http", 50, 100)]), "failed");
         assert_eq!(verdict(&[shop], &[shop, ("binary", 50, 100)]), "passed");
+        assert_eq!(verdict(&[shop], &[shop, ("admin", 50, 100)]), "passed");
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use hyper::body::Bytes;
 use hyper::{Method, StatusCode, Version};
-use tollkeeper_policy::Principals;
+use tollkeeper_policy::{Permissions, Principals};
 use tollkeeper_service::{TokenValidity, UnservedCause};
 
 use crate::Client;
@@ -94,13 +94,14 @@ pub async fn handle_request<P: Port>(
     let route = find_route::<P>(&head);
     let is_probe = route.as_ref().is_ok_and(|route| route.is_probe);
     let is_for_proxy = route.as_ref().is_ok_and(|route| route.is_for_proxy());
+    let is_check = route.as_ref().is_ok_and(|route| route.permissions == Permissions::CHECK);
 
     let result = dispatch(port, client, slot, route, head, body).await;
     match &result {
         Err(error) if is_grpc && error.status == StatusCode::NOT_FOUND => {
             client.borrow().reporter.report(UnservedCause::WrongProtocol, &"a client speaks gRPC");
         }
-        Err(error) => report(&client.borrow(), error),
+        Err(error) => report(&client.borrow(), error, is_check),
         Ok(_) => {}
     }
 
@@ -145,14 +146,18 @@ fn redact_error(mut error: HttpError) -> HttpError {
 }
 
 /// Reports a request that got an error instead of a decision.
-fn report(client: &Client, error: &HttpError) {
+fn report(client: &Client, error: &HttpError, is_check: bool) {
     let code = &error.report.code;
     let message = &error.report.message;
     let cause = match error.status {
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => UnservedCause::NotAllowed,
         StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => UnservedCause::NotFound,
         _ if code == "UNKNOWN_API" || code == "UNKNOWN_CLASS" => {
-            return client.reporter.report_unknown_name(message);
+            // The admin port serves checks too. On its other routes, an operator has mistyped.
+            if is_check || !client.reporter.is_admin_port() {
+                client.reporter.report_unknown_name(message);
+            }
+            return;
         }
         // The message may quote a customer's values, which must not be logged.
         status if status.is_client_error() => {

@@ -30,7 +30,7 @@ pub struct TrafficCounts {
     /// Checks, which fail if they are denied or invalid. An outage is not the policy's fault, so
     /// unavailability does not count as a failure.
     pub apis: BTreeMap<String, RequestCounts>,
-    /// Requests on the client ports, which fail if they get an error response.
+    /// Requests on each port, which fail if they get an error response.
     pub protocols: BTreeMap<String, RequestCounts>,
 }
 
@@ -51,7 +51,7 @@ impl TrafficCounts {
                 counts.apis.insert(api.api().to_owned(), RequestCounts { requests, failed });
             }
         }
-        for protocol in Protocol::ALL.into_iter().filter(|protocol| *protocol != Protocol::Admin) {
+        for protocol in Protocol::ALL {
             let requests = cells.sum_for_protocol(protocol, |worker| &worker.requests);
             let failed = cells.sum_for_protocol(protocol, |worker| &worker.errors);
             counts.protocols.insert(protocol.name().to_owned(), RequestCounts { requests, failed });

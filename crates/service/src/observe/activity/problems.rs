@@ -7,7 +7,7 @@ use tollkeeper_engine::time::{Nanos, SECOND};
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_policy::AttributeSlot;
 
-use crate::{Service, lock};
+use crate::{Service, UnservedCause, lock};
 
 use super::local_fallback::LOCAL_FALLBACK_MESSAGE;
 
@@ -142,7 +142,10 @@ pub(super) fn unserved(service: &Service) -> impl Iterator<Item = (String, u64)>
     // Redis comes last, because each command and script may have its own message.
     let ports = [Protocol::Envoy, Protocol::Http, Protocol::Binary, Protocol::Resp];
     let recent = |protocol| service.connections(protocol).unserved.recent(protocol);
-    ports.into_iter().flat_map(recent).map(|line| (line.message, line.count))
+    // On the admin port, only a check for an unknown API or class has this cause.
+    let admin =
+        recent(Protocol::Admin).into_iter().filter(|line| line.cause == UnservedCause::NotFound);
+    admin.chain(ports.into_iter().flat_map(recent)).map(|line| (line.message, line.count))
 }
 
 /// Returns the attributes that were recently missing or invalid, each with a count of requests.
