@@ -69,7 +69,8 @@ pub(super) struct ReplaceNodeArgs {
 #[derive(Args)]
 struct DeathArgs {
     /// Time at which the removed node's process died, such as 2026-11-30T14:00:00Z. The gap in the
-    /// usage totals then ends at this time, instead of at the removal. If unsure, give a later time
+    /// usage totals then ends about two seconds after this time, instead of at the removal. If
+    /// unsure, give a later time
     #[arg(long, value_name = "TIME", value_parser = parse_time_of_death)]
     died_at: Option<String>,
 }
