@@ -20,6 +20,13 @@ pub(crate) struct KeyDigestCache(Mutex<BTreeMap<u64, Arc<KeyDigests>>>);
 /// Maps a digest of each limit's name to one of its `per`, and likewise each API's `log_attrs`.
 struct KeyDigests(HashMap<u64, u64>);
 
+/// The digests of a limit's name and `per`, or of an API's name and `log_attrs`.
+#[derive(Clone, Copy)]
+struct SettingDigests {
+    name: u64,
+    value: u64,
+}
+
 /// The keys of the earlier policies that were active during a period.
 #[derive(Default)]
 pub(super) struct PastKeys(Vec<Arc<KeyDigests>>);
@@ -59,7 +66,8 @@ impl KeyDigests {
     fn new(policy: &Policy) -> Self {
         let limits = policy.api_limits().map(|(api, limit)| per_digests(api, limit));
         let apis = policy.handles().iter().filter(|handle| handle.class().is_none());
-        Self(limits.chain(apis.map(log_attrs_digests)).collect())
+        let settings = limits.chain(apis.map(log_attrs_digests));
+        Self(settings.map(|setting| (setting.name, setting.value)).collect())
     }
 }
 
@@ -72,19 +80,20 @@ impl PastKeys {
         self.differs(log_attrs_digests(api))
     }
 
-    fn differs(&self, setting: (u64, u64)) -> bool {
-        let (name, current) = setting;
-        self.0.iter().any(|digests| digests.0.get(&name).is_some_and(|past| *past != current))
+    fn differs(&self, current: SettingDigests) -> bool {
+        let mut past = self.0.iter().filter_map(|digests| digests.0.get(&current.name));
+        past.any(|value| *value != current.value)
     }
 }
 
-fn per_digests(api: &Handle, limit: &Limit) -> (u64, u64) {
-    (digest((api.api(), limit.qualified_name())), digest(limit.keys.names()))
+fn per_digests(api: &Handle, limit: &Limit) -> SettingDigests {
+    let name = digest((api.api(), limit.qualified_name()));
+    SettingDigests { name, value: digest(limit.keys.names()) }
 }
 
-fn log_attrs_digests(api: &Handle) -> (u64, u64) {
+fn log_attrs_digests(api: &Handle) -> SettingDigests {
     let names = api.slots().logged().map(|slot| digest(&api.slots()[slot].name));
-    (digest(api.api()), names.fold(0, u64::wrapping_add))
+    SettingDigests { name: digest(api.api()), value: names.fold(0, u64::wrapping_add) }
 }
 
 fn digest(value: impl Hash) -> u64 {
