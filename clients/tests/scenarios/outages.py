@@ -151,8 +151,9 @@ def at_most_ten_thousand_calls_wait(stage):
 @scenario(client_only=True)
 def the_log_has_few_lines_with_a_count_and_a_last_one(stage):
     server = Server(stage)
-    app = stage.app(server, timeout_ms=TIMEOUT_MS)
+    # A client may log from the moment that its application starts.
     began = time.monotonic()
+    app = stage.app(server, timeout_ms=TIMEOUT_MS)
     for _ in range(100):
         app.ask("GET /many", new_user()).passed(None)
     app.until_warned()
@@ -160,7 +161,7 @@ def the_log_has_few_lines_with_a_count_and_a_last_one(stage):
 
     def reminded():
         app.ask("GET /many", new_user()).passed(None)
-        return [line for line in app.warnings()[first:] if re.search(r"(?<![\d.:])\d{2,4}(?![\d:])", line)]
+        return [line for line in app.warnings()[first:] if re.search(r"(?<![\d.:])\d{2,4}(?!\.?[\d:])", line)]
 
     until("a later line has a count", reminded)
     # There may be a line that Tollkeeper is down, beside those about requests.

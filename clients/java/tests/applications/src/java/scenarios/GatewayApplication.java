@@ -68,6 +68,9 @@ public class GatewayApplication {
       }
     }
     properties.put(PREFIX + "redis-rate-limiter.requested-tokens-header", "X-Cost");
+    // Each upstream connection takes two file descriptors of this process.
+    properties.put(PREFIX + "httpclient.pool.type", "fixed");
+    properties.put(PREFIX + "httpclient.pool.max-connections", 200);
     Common.start(GatewayApplication.class, properties);
   }
 
