@@ -26,7 +26,9 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.Function;
 import java.util.stream.Collectors;
 import org.redisson.Redisson;
+import org.redisson.api.RRateLimiter;
 import org.redisson.api.RateType;
+import org.redisson.client.WriteRedisConnectionException;
 import org.redisson.config.Config;
 import org.springframework.boot.data.redis.autoconfigure.DataRedisAutoConfiguration;
 import org.springframework.cloud.gateway.filter.ratelimit.RedisRateLimiter;
@@ -188,8 +190,17 @@ final class Caller {
       // Redisson never resends trySetRate, so keep that command out of the load during a failover.
       configuredKeys.computeIfAbsent(
           key, unused -> limiter.trySetRate(RateType.OVERALL, limit, Duration.ofSeconds(seconds)));
-      return limiter.tryAcquire() ? limiter.availablePermits() : false;
+      return limiter.tryAcquire() ? remaining(limiter) : false;
     };
+  }
+
+  /** Retries once, so that a closed connection does not hide a charge that was acknowledged. */
+  private static long remaining(RRateLimiter limiter) {
+    try {
+      return limiter.availablePermits();
+    } catch (WriteRedisConnectionException closed) {
+      return limiter.availablePermits();
+    }
   }
 
   private static Object call(JsonNode line) {
