@@ -169,7 +169,9 @@ pub(crate) fn run() -> ExitCode {
 
     let parser = help::parser(&arguments);
     let mut warnings = variables::misspelling_warnings(&parser);
-    let matches = parser.try_get_matches_from(&arguments);
+    let matches = parser.try_get_matches_from(&arguments).or_else(|error| {
+        policy::parse_diff_of_files(help::parser(&arguments), &arguments).ok_or(error)
+    });
     // The server writes the warnings to its log instead.
     if !matches.as_ref().is_ok_and(|matches| matches.subcommand_name() == Some("serve")) {
         warnings.drain(..).for_each(|warning| warn(&warning));

@@ -13,7 +13,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Arg, Args, Subcommand};
+use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use crate::policy::{
@@ -25,6 +25,7 @@ use super::http::AdminClient;
 use super::import::ImportEnvoy;
 
 use apply::{Apply, Rollback};
+pub(super) use diff::parse_diff_of_files;
 pub(super) use loading::{DUMMY_SEED, PolicyError, load_with_files};
 use loading::{compile, load};
 use output::{print, print_warnings};
@@ -99,7 +100,6 @@ enum PolicyAction {
   tollkeeper policy diff new.toml
   tollkeeper policy diff 3 running")]
     #[command(mut_arg("json", |json| json.help("Print JSON instead of text, one object per line")))]
-    #[command(mut_args(ignore_empty_variable))]
     Diff {
         /// The current policy
         #[arg(value_name = "OLD")]
@@ -205,12 +205,6 @@ impl PolicyCommand {
             PolicyAction::Rollback(rollback) => rollback.run().unwrap_or_else(|code| code),
         }
     }
-}
-
-/// Comparing two files needs no server, so an empty `TOLLKEEPER_ADMIN` or the like must not fail it.
-fn ignore_empty_variable(arg: Arg) -> Arg {
-    let is_empty = arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
-    if is_empty { arg.env(None) } else { arg }
 }
 
 impl Sources {

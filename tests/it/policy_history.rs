@@ -1,7 +1,9 @@
 //! Tests `policy history`, `policy rollback` and the safety checks of `policy apply`.
 
+use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::unix::ffi::OsStrExt;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -509,18 +511,55 @@ fn a_watch_continues_at_another_node() {
     assert_eq!(quotas(second), [(3, 5000), (2, 1), (1, 5000)]);
 }
 
-/// Regression: `policy diff` of two files failed if an unused variable was empty.
+/// Regression: `policy diff` of two files failed if an unused variable was invalid. With an empty
+/// variable, a diff of a stored policy called the default address, or connected without TLS.
 #[test]
-fn a_diff_of_files_ignores_empty_connection_variables() {
+fn invalid_connection_variables_fail_only_a_diff_of_stored_policies() {
     let directory = Directory::new("policy-diff-variables");
     let old = directory.write("old.toml", &policy(10, "user"));
     let new = directory.write("new.toml", &policy(20, "user"));
-    let diff = || command(["policy", "diff", &old, &new]);
-    let expected = run(&mut diff()).assert_success().stdout;
+    let diff = |policies: &[&str]| {
+        let mut diff = command(["policy", "diff"]);
+        diff.args(policies);
+        diff
+    };
+    let expected = run(&mut diff(&[&old, &new])).assert_success().stdout;
 
-    for variable in ["TOLLKEEPER_ADMIN", "TOLLKEEPER_TLS", "TOLLKEEPER_TOKEN_FILE"] {
-        assert_eq!(run(diff().env(variable, "")).assert_success().stdout, expected, "{variable}");
+    for (variable, value, complaint) in [
+        ("TOLLKEEPER_ADMIN", &b""[..], "--admin"),
+        ("TOLLKEEPER_ADMIN", b"7442", "--admin"),
+        ("TOLLKEEPER_ADMIN", b":7442", "--admin"),
+        ("TOLLKEEPER_ADMIN", b"\xff", "UTF-8"),
+        ("TOLLKEEPER_TLS", b"", "--tls"),
+        ("TOLLKEEPER_TOKEN_FILE", b"", "--token-file"),
+    ] {
+        let value = OsStr::from_bytes(value);
+        let of_files = run(diff(&[&old, &new]).env(variable, value));
+        assert_eq!(of_files.assert_success().stdout, expected, "{variable}={value:?}");
+
+        for policies in [&[&*new][..], &["running", &new], &[&old, "3"]] {
+            let output = diff(policies).env(variable, value).output().unwrap();
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            assert_eq!(output.status.code(), Some(2), "{variable}={value:?} {policies:?}");
+            assert!(stderr.contains(complaint), "{variable}={value:?} {policies:?}: {stderr}");
+        }
     }
+}
+
+/// Regression: `policy apply` failed if the login name was not UTF-8.
+#[test]
+fn an_author_from_the_environment_need_not_be_utf8() {
+    let directory = Directory::new("policy-author-encoding");
+    let daemon = standalone(&directory);
+    let admin = daemon.admin.to_string();
+    let file = directory.write("new.toml", &policy(2, "user"));
+
+    let mut apply = command(["policy", "apply", &file, "--admin", &admin]);
+    run(apply.env("USER", OsStr::from_bytes(b"ren\xe9"))).assert_success();
+
+    let history =
+        run(&mut command(["policy", "history", "--admin", &admin])).assert_success().stdout;
+    assert!(history.contains("ren\u{fffd}"), "{history}");
 }
 
 /// Forwards one request to `admin`, but refuses a precondition as a cluster without a history does.

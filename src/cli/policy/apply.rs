@@ -6,6 +6,7 @@
 //!
 //! Functions that return an `ExitCode` as their error have already printed the error.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::thread::sleep;
@@ -80,7 +81,7 @@ pub(super) struct Rollback {
 struct PolicyClient {
     /// Author of the change, for `tollkeeper policy history`
     #[arg(long, value_name = "NAME", env = "USER", default_value = "", hide_env_values = true)]
-    who: String,
+    who: OsString,
     #[command(flatten)]
     node: AdminClient,
 }
@@ -325,7 +326,8 @@ impl PolicyClient {
         replaces: Option<u64>,
     ) -> ApplyPolicyRequest {
         // A server without a history may not know the field.
-        let who = Some(self.who.clone()).filter(|who| replaces.is_some() && !who.is_empty());
+        let who = self.who.to_string_lossy().into_owned();
+        let who = Some(who).filter(|who| replaces.is_some() && !who.is_empty());
         ApplyPolicyRequest { origin, files: files.to_vec(), who, replaces }
     }
 

@@ -101,10 +101,15 @@ pub(super) fn load_stored(selector: &str, node: &AdminClient) -> Result<Policy, 
 /// Compiles the file or directory `argument`. If there is none and the argument is a selector,
 /// compiles that stored policy. On failure, the error has been printed.
 pub(super) fn load_argument(argument: &Path, node: &AdminClient) -> Result<Policy, ExitCode> {
-    match argument.to_str().filter(|text| is_selector(text) && !argument.exists()) {
+    match as_selector(argument) {
         Some(selector) => load_stored(selector, node),
         None => load(argument).map_err(|error| error.print()),
     }
+}
+
+/// Returns `argument` if it names a stored policy. A file of the same name takes precedence.
+pub(super) fn as_selector(argument: &Path) -> Option<&str> {
+    argument.to_str().filter(|text| is_selector(text) && !argument.exists())
 }
 
 fn is_selector(text: &str) -> bool {
