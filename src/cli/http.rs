@@ -15,6 +15,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tollkeeper_protocol::client::text_file;
+use ureq::http::HeaderValue;
 use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 
 use crate::config::ADMIN;
@@ -188,10 +189,12 @@ impl AdminClient {
         &self,
         request: ureq::RequestBuilder<B>,
     ) -> Result<ureq::RequestBuilder<B>, AdminError> {
-        Ok(match self.token.read().map_err(|error| AdminError::Refused(error.to_string()))? {
-            Some(token) => request.header("authorization", format!("Bearer {token}")),
-            None => request,
-        })
+        let token = self.token.read().map_err(|error| AdminError::Refused(error.to_string()))?;
+        let Some(token) = token else { return Ok(request) };
+        let value = HeaderValue::try_from(format!("Bearer {token}")).map_err(|_| {
+            AdminError::Refused("the token file must contain only a token, on one line".to_owned())
+        })?;
+        Ok(request.header("authorization", value))
     }
 
     fn scheme(&self) -> &'static str {
@@ -273,6 +276,9 @@ fn read_body(answer: Response, timeout: Duration) -> Result<String, AdminError> 
             if status == 404 && error.message.contains("/v1/authorize/{api}") =>
         {
             format!("this is the port for checks (--http); {}", admin_address_hint())
+        }
+        Ok(ErrorResponse { error }) if status == 401 => {
+            format!("{}; commands read credentials from --token-file and --tls", error.message)
         }
         Ok(ErrorResponse { error }) => error.message,
         Err(_) => {

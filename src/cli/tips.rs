@@ -86,12 +86,17 @@ fn tip(error: &clap::Error, arguments: &[OsString]) -> Option<String> {
         }
         ErrorKind::InvalidValue | ErrorKind::ValueValidation => {
             let value = context(ContextKind::InvalidValue)?;
-            match context(ContextKind::InvalidArg)?.split_once(' ') {
+            let argument = context(ContextKind::InvalidArg)?;
+            let form = match argument.split_once(' ') {
                 Some((flag, "<ADDR>")) => invalid_address(command, flag, &value),
                 None if has_argument(command, "target") && value.starts_with('/') => {
                     Some(REQUEST_FORM.into())
                 }
                 _ => None,
+            };
+            match (invalid_variable(command, &argument, arguments), form) {
+                (Some(variable), Some(form)) => Some(format!("{variable}, or {form}")),
+                (variable, form) => variable.or(form),
             }
         }
         ErrorKind::MissingRequiredArgument
@@ -168,6 +173,24 @@ fn unknown_setting(word: &str) -> Option<String> {
                 .into()
         }
     })
+}
+
+/// Names the environment variable that supplied the invalid value, because clap names only the
+/// flag. `argument` is the flag as clap prints it, such as `--tls <DIR>`.
+fn invalid_variable(command: &Command, argument: &str, arguments: &[OsString]) -> Option<String> {
+    let name = argument.strip_prefix("--")?.split([' ', '=', '[']).next()?;
+    let flag = command.get_arguments().find(|flag| flag.get_long() == Some(name))?;
+    let mut spellings = flag.get_all_aliases().unwrap_or_default();
+    spellings.push(name);
+    let mut typed =
+        arguments.iter().filter_map(|word| word.to_str()?.strip_prefix("--")?.split('=').next());
+    if typed.any(|word| spellings.contains(&word)) {
+        return None;
+    }
+
+    let variable = flag.get_env()?;
+    let state = if std::env::var_os(variable)?.is_empty() { "empty" } else { "invalid" };
+    Some(format!("the variable {} is {state}: correct or unset the variable", variable.display()))
 }
 
 fn invalid_address(command: &Command, flag: &str, value: &str) -> Option<String> {

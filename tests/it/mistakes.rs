@@ -92,6 +92,42 @@ fn mistakes_in_the_environment_get_warnings() {
     assert_eq!(stderr, format!("tollkeeper: the variable {misspelled}\n"));
 }
 
+/// Regression: the error named only a flag that the user had not typed.
+#[test]
+fn an_invalid_variable_is_named() {
+    for (line, variable, value, tip) in [
+        ("status", "TOLLKEEPER_TLS", "", "TOLLKEEPER_TLS is empty"),
+        ("check a /", "TOLLKEEPER_TOKEN_FILE", "", "TOLLKEEPER_TOKEN_FILE is empty"),
+        ("cluster status", "TOLLKEEPER_ADMIN", "7442", "TOLLKEEPER_ADMIN is invalid"),
+        ("status", "TOLLKEEPER_ADMIN", "7442", ADMIN_PORT),
+        ("serve", "TOLLKEEPER_MAX_KEYS", "many", "TOLLKEEPER_MAX_KEYS is invalid"),
+    ] {
+        let output = run(command(line.split(' ')).env(variable, value));
+        assert!(output.code == 2 && output.stderr.contains(tip), "{line}: {output:?}");
+    }
+
+    // A flag overrides its variable.
+    for flag in ["--token-file=", "--admin-token-file="] {
+        let output = run(command(["status", flag]).env("TOLLKEEPER_TOKEN_FILE", "token"));
+        assert!(output.code == 2 && !output.stderr.contains("TOLLKEEPER_"), "{output:?}");
+    }
+}
+
+/// Regression: these errors did not say what was wrong with the file or the directory.
+#[test]
+fn unusable_credentials_are_explained() {
+    let directory = Directory::new("unusable-credentials");
+    let token = directory.write("token", "0123456789abcdef0123456789abcdef\n");
+    let daemon = Daemon::start_with(&["--admin-token-file", &token]);
+    let show = format!("policy show --running --admin {}", daemon.admin);
+
+    let two_lines = directory.write("two-lines", "first\nsecond\n");
+    refused(&format!("{show} --token-file {two_lines}"), &["only a token, on one line"]);
+    let empty = directory.write("empty", "");
+    refused(&format!("{show} --token-file {empty}"), &["credentials from --token-file"]);
+    refused(&format!("{show} --tls {token}.d"), &["the directory does not exist"]);
+}
+
 #[test]
 fn a_policy_given_as_config_gets_its_flag() {
     let directory = Directory::new("policy-as-config");

@@ -54,6 +54,9 @@ impl Credentials {
         let identity = match (chain.is_empty(), key) {
             (false, Some(key)) => Some((chain, key)),
             (true, None) if !ca.is_empty() => None,
+            (true, None) if !directory.exists() => {
+                return Err(invalid_file_error(directory, "the directory does not exist"));
+            }
             (true, None) => {
                 let reason = format!("there is neither {CERTIFICATE} nor {CA} in the directory");
                 return Err(invalid_file_error(directory, &reason));
