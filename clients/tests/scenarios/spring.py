@@ -78,8 +78,13 @@ def routes_for_redis_get_500_without_the_inline_permission(stage: Stage) -> None
     server = stage.server()
     server.command("principal", "add", "operator", "--rights", "all")
     app = stage.app(server, token=server.command("principal", "add", "gateway", "--rights", "check,peek"))
-    limited(app, "a").has(500, {"X-App": None})
+    for _ in range(10):
+        limited(app, "a").refused(500)
     app.until_warned("inline")
+    # Regression: each request logged a stack trace, and a decision on another route logged a recovery.
+    app.ask("GET /three", new_user()).passed(2)
+    assert "Exception" not in app.log(), app.log()
+    equal(app.warnings("decisions are back"), [])
 
 
 @scenario(shared=True, languages=JAVA, without=("spring-webflux", "spring-gateway"))

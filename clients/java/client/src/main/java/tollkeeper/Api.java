@@ -22,6 +22,11 @@ final class Api {
     this.name = name;
   }
 
+  /** Returns the name for logs and metrics. The API is null for an inline limit. */
+  static String nameOf(Api api) {
+    return api == null ? "inline" : api.name;
+  }
+
   static String requireValidName(String name) {
     for (String part : name.split("/", 2)) {
       if (part.isEmpty() || part.getBytes(UTF_8).length > Protocol.NAME_BYTES_MAX) {

@@ -49,10 +49,10 @@ final class DecisionCall extends CounterCall<Decision> {
     if (decision.failedOpen()) {
       cluster.warnings.warn(
           decision.local() ? Warnings.Topic.LOCAL_FALLBACK : Warnings.Topic.SERVER_FAILED_OPEN,
-          "no exact decision was possible for " + apiName());
+          "no exact decision was possible for " + Api.nameOf(api));
     } else if (!decision.local() && cluster.outages.fallback() == null) {
       // A request to which no limit applies is decided even without a quorum.
-      cluster.warnings.recordDecision();
+      cluster.warnings.recordDecision(Api.nameOf(api));
     }
     return decision;
   }
@@ -69,14 +69,10 @@ final class DecisionCall extends CounterCall<Decision> {
         });
   }
 
-  private String apiName() {
-    return api == null ? "inline" : api.name;
-  }
-
   private void notify(Outcome outcome, long startedAt) {
     try {
       Duration elapsed = Duration.ofNanos(System.nanoTime() - startedAt);
-      cluster.listener.onDecision(apiName(), outcome, elapsed);
+      cluster.listener.onDecision(Api.nameOf(api), outcome, elapsed);
     } catch (RuntimeException e) {
       cluster.warnings.warn(Warnings.Topic.LISTENER_FAILED, e.toString());
     }

@@ -179,7 +179,8 @@ public final class TollkeeperClient implements AutoCloseable {
           case INVALID_REQUEST -> Warnings.Topic.INVALID_REQUEST;
           case CONFIGURATION -> Warnings.Topic.MISCONFIGURED;
         };
-    cluster.warnings.warn(topic, (api == null ? "" : api.name + ": ") + failure.getMessage());
+    String name = Api.nameOf(api);
+    cluster.warnings.warn(topic, name, name + ": " + failure.getMessage());
     return topic == Warnings.Topic.ALLOWED;
   }
 

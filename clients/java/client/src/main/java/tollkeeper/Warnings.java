@@ -43,7 +43,7 @@ final class Warnings {
     }
 
     private boolean isMissingDecision() {
-      return compareTo(MISCONFIGURED) <= 0;
+      return compareTo(LOCAL_FALLBACK) <= 0;
     }
   }
 
@@ -51,6 +51,7 @@ final class Warnings {
   private static final class Tally {
     long count;
     String reason;
+    String api;
   }
 
   private final EventLoop loop;
@@ -58,6 +59,9 @@ final class Warnings {
   private final Set<String> unknownMeters = new HashSet<>();
   private final Set<String> loggedOnce = ConcurrentHashMap.newKeySet();
   private volatile boolean lacksDecisions;
+
+  /** The API in the last line about a rejected configuration, until that API gets a decision. */
+  private volatile String misconfiguredApi;
 
   Warnings(EventLoop loop) {
     this.loop = loop;
@@ -72,11 +76,17 @@ final class Warnings {
     LOGGER.log(Level.ERROR, "tollkeeper: unexpected failure on the I/O thread", bug);
   }
 
-  synchronized void warn(Topic topic, String reason) {
-    boolean isFirst = !tallies.containsKey(topic);
+  void warn(Topic topic, String reason) {
+    warn(topic, null, reason);
+  }
+
+  /** Logs a failure of a call to an API. Only {@link Topic#MISCONFIGURED} needs the API. */
+  synchronized void warn(Topic topic, String api, String reason) {
+    final boolean isFirst = !tallies.containsKey(topic);
     Tally tally = tallies.computeIfAbsent(topic, unused -> new Tally());
     tally.count++;
     tally.reason = reason;
+    tally.api = api;
     if (isFirst) {
       write(topic, tally);
       loop.execute(() -> loop.schedule(INTERVAL_NANOS, () -> summarize(topic, tally)));
@@ -107,11 +117,18 @@ final class Warnings {
     }
   }
 
-  /** Records an exact decision, and logs the recovery if decisions were missing. */
-  void recordDecision() {
+  /**
+   * Records an exact decision, and logs the recovery if decisions were missing. Any decision ends
+   * an outage, but a rejected configuration may affect only one API.
+   */
+  void recordDecision(String api) {
     if (lacksDecisions) {
       lacksDecisions = false;
       LOGGER.log(Level.INFO, "tollkeeper: decisions are back");
+    }
+    if (api.equals(misconfiguredApi)) {
+      misconfiguredApi = null;
+      LOGGER.log(Level.INFO, "tollkeeper: decisions are back for " + api);
     }
   }
 
@@ -149,6 +166,8 @@ final class Warnings {
       tally.count = 0;
       if (topic.isMissingDecision()) {
         lacksDecisions = true;
+      } else if (topic == Topic.MISCONFIGURED) {
+        misconfiguredApi = tally.api;
       }
     }
   }

@@ -43,6 +43,11 @@ public class TollkeeperGatewayAutoConfiguration {
     return new PermitReleaseFilter();
   }
 
+  @Bean
+  RejectedConfigurationHandler tollkeeperRejectedConfigurationHandler() {
+    return new RejectedConfigurationHandler();
+  }
+
   /** The bean is primary, because the gateway also creates its own limiter if Redis is present. */
   @Bean
   @Primary

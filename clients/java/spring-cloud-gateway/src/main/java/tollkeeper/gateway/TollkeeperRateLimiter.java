@@ -22,15 +22,14 @@ import org.springframework.cloud.gateway.route.RouteDefinitionRouteLocator;
 import org.springframework.cloud.gateway.support.ConfigurationService;
 import org.springframework.context.ApplicationContext;
 import org.springframework.context.ApplicationContextAware;
-import org.springframework.http.HttpStatusCode;
 import org.springframework.util.function.SingletonSupplier;
-import org.springframework.web.server.ResponseStatusException;
 import reactor.core.publisher.Mono;
 import tollkeeper.Bucket;
 import tollkeeper.Decision;
 import tollkeeper.LimitState;
 import tollkeeper.TollkeeperClient;
 import tollkeeper.TollkeeperException;
+import tollkeeper.gateway.RejectedConfigurationHandler.RejectedConfigurationException;
 
 /**
  * A replacement for {@code RedisRateLimiter}, with the same {@code redis-rate-limiter.*} arguments
@@ -182,7 +181,7 @@ public final class TollkeeperRateLimiter extends AbstractRateLimiter<TollkeeperR
     boolean allowed = client.allowsAfter(failure);
     return failure.kind() == TollkeeperException.Kind.UNAVAILABLE
         ? Mono.just(response(allowed, config, UNKNOWN))
-        : Mono.error(new ResponseStatusException(HttpStatusCode.valueOf(500)));
+        : Mono.error(new RejectedConfigurationException());
   }
 
   private Response response(boolean allowed, Config config, long remaining) {
