@@ -2,8 +2,8 @@ package tollkeeper;
 
 import java.lang.System.Logger.Level;
 import java.time.Duration;
-import java.util.EnumMap;
 import java.util.HashSet;
+import java.util.LinkedHashMap;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
@@ -18,6 +18,7 @@ final class Warnings {
   private static final System.Logger LOGGER = System.getLogger("tollkeeper");
   private static final long INTERVAL_NANOS = Duration.ofSeconds(10).toNanos();
   private static final int UNKNOWN_METERS_MAX = 64;
+  private static final int MISCONFIGURED_APIS_MAX = 64;
   private static final Pattern CONTROL = Pattern.compile("[\\p{Cc}\\p{Zl}\\p{Zp}]");
 
   enum Topic {
@@ -47,21 +48,23 @@ final class Warnings {
     }
   }
 
-  /** The failures of one topic since the last log line. */
+  /** The failures that share a log line. The API is null if they are counted across all APIs. */
+  private record Key(Topic topic, String api) {}
+
+  /** The failures of one key since the last log line. */
   private static final class Tally {
     long count;
     String reason;
-    String api;
   }
 
   private final EventLoop loop;
-  private final Map<Topic, Tally> tallies = new EnumMap<>(Topic.class);
+  private final Map<Key, Tally> tallies = new LinkedHashMap<>();
   private final Set<String> unknownMeters = new HashSet<>();
   private final Set<String> loggedOnce = ConcurrentHashMap.newKeySet();
   private volatile boolean lacksDecisions;
 
-  /** The API in the last line about a rejected configuration, until that API gets a decision. */
-  private volatile String misconfiguredApi;
+  /** The APIs that have had no decision since a line about their rejected configuration. */
+  private final Set<String> misconfiguredApis = ConcurrentHashMap.newKeySet();
 
   Warnings(EventLoop loop) {
     this.loop = loop;
@@ -77,20 +80,14 @@ final class Warnings {
   }
 
   void warn(Topic topic, String reason) {
-    warn(topic, null, reason);
+    count(new Key(topic, null), reason);
   }
 
-  /** Logs a failure of a call to an API. Only {@link Topic#MISCONFIGURED} needs the API. */
+  /** Logs a failed call. A rejected configuration may affect one API, so it is counted by API. */
   synchronized void warn(Topic topic, String api, String reason) {
-    final boolean isFirst = !tallies.containsKey(topic);
-    Tally tally = tallies.computeIfAbsent(topic, unused -> new Tally());
-    tally.count++;
-    tally.reason = reason;
-    tally.api = api;
-    if (isFirst) {
-      write(topic, tally);
-      loop.execute(() -> loop.schedule(INTERVAL_NANOS, () -> summarize(topic, tally)));
-    }
+    boolean hasRoom =
+        misconfiguredApis.size() < MISCONFIGURED_APIS_MAX || misconfiguredApis.contains(api);
+    count(new Key(topic, topic == Topic.MISCONFIGURED && hasRoom ? api : null), reason);
   }
 
   void onFailure(CompletableFuture<?> call, Topic topic) {
@@ -126,9 +123,8 @@ final class Warnings {
       lacksDecisions = false;
       LOGGER.log(Level.INFO, "tollkeeper: decisions are back");
     }
-    if (api.equals(misconfiguredApi)) {
-      misconfiguredApi = null;
-      LOGGER.log(Level.INFO, "tollkeeper: decisions are back for " + api);
+    if (misconfiguredApis.contains(api)) {
+      endMisconfiguration(api);
     }
   }
 
@@ -151,23 +147,44 @@ final class Warnings {
     }
   }
 
-  private synchronized void summarize(Topic topic, Tally tally) {
-    if (tally.count == 0) {
-      tallies.remove(topic, tally);
-    } else {
-      write(topic, tally);
-      loop.schedule(INTERVAL_NANOS, () -> summarize(topic, tally));
+  /** Logs the remaining count before the recovery, because a later line would suggest a relapse. */
+  private synchronized void endMisconfiguration(String api) {
+    Key key = new Key(Topic.MISCONFIGURED, api);
+    if (misconfiguredApis.contains(api)) {
+      write(key, tallies.getOrDefault(key, new Tally()));
+      misconfiguredApis.remove(api);
+      LOGGER.log(Level.INFO, "tollkeeper: decisions are back for " + api);
     }
   }
 
-  private void write(Topic topic, Tally tally) {
+  private synchronized void count(Key key, String reason) {
+    boolean isFirst = !tallies.containsKey(key);
+    Tally tally = tallies.computeIfAbsent(key, unused -> new Tally());
+    tally.count++;
+    tally.reason = reason;
+    if (isFirst) {
+      write(key, tally);
+      loop.execute(() -> loop.schedule(INTERVAL_NANOS, () -> summarize(key, tally)));
+    }
+  }
+
+  private synchronized void summarize(Key key, Tally tally) {
+    if (tally.count == 0) {
+      tallies.remove(key, tally);
+    } else {
+      write(key, tally);
+      loop.schedule(INTERVAL_NANOS, () -> summarize(key, tally));
+    }
+  }
+
+  private void write(Key key, Tally tally) {
     if (tally.count > 0) {
-      log(topic.message + ": " + tally.reason + " (count=" + tally.count + ")");
+      log(key.topic().message + ": " + tally.reason + " (count=" + tally.count + ")");
       tally.count = 0;
-      if (topic.isMissingDecision()) {
+      if (key.topic().isMissingDecision()) {
         lacksDecisions = true;
-      } else if (topic == Topic.MISCONFIGURED) {
-        misconfiguredApi = tally.api;
+      } else if (key.api() != null) {
+        misconfiguredApis.add(key.api());
       }
     }
   }

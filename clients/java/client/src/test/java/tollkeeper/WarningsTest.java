@@ -8,31 +8,38 @@ import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.logging.Logger;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
+import tollkeeper.Warnings.Topic;
 
-/** Tests the lines that announce a recovery. */
+/** Tests the order and the counts of log lines. */
 class WarningsTest {
   @Test
-  void onlyTheMisconfiguredApiEndsItsWarning(@TempDir Path directory) {
-    List<String> recoveries = new CopyOnWriteArrayList<>();
+  void eachMisconfiguredApiHasItsOwnCountAndRecovery(@TempDir Path directory) {
+    List<String> lines = new CopyOnWriteArrayList<>();
     Logger logger = Logger.getLogger("tollkeeper");
-    logger.setFilter(
-        line -> line.getMessage().contains("are back") && recoveries.add(line.getMessage()));
+    logger.setFilter(line -> lines.add(line.getMessage().replaceAll(".*: ", "")));
     try (var client = TollkeeperClient.builder().servers("unix:" + directory + "/none").build()) {
       Warnings warnings = client.cluster.warnings;
-      warnings.warn(Warnings.Topic.MISCONFIGURED, "shop", "unknown API");
+      for (String api : List.of("shop", "shop", "blog", "shop")) {
+        warnings.warn(Topic.MISCONFIGURED, api, api);
+      }
+      for (String api : List.of("other", "shop", "shop", "blog")) {
+        warnings.recordDecision(api);
+      }
+      warnings.warn(Topic.ALLOWED, "shop", "outage");
       warnings.recordDecision("other");
-      assertEquals(List.of(), recoveries);
-
-      warnings.recordDecision("shop");
-      warnings.recordDecision("shop");
-      assertEquals(List.of("tollkeeper: decisions are back for shop"), recoveries);
-
-      recoveries.clear();
-      warnings.warn(Warnings.Topic.ALLOWED, "shop", "no server responds");
-      warnings.recordDecision("other");
-      assertEquals(List.of("tollkeeper: decisions are back"), recoveries);
     } finally {
       logger.setFilter(null);
     }
+
+    assertEquals(
+        List.of(
+            "shop (count=1)",
+            "blog (count=1)",
+            "shop (count=2)",
+            "decisions are back for shop",
+            "decisions are back for blog",
+            "outage (count=1)",
+            "decisions are back"),
+        lines);
   }
 }
