@@ -2,9 +2,9 @@
 //! token flags of all commands that call a server.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 
 use clap::Args;
@@ -13,8 +13,8 @@ use tollkeeper_protocol::client::{Client, ClientError, OnUnavailable, Options, t
 use tollkeeper_protocol::status::Code;
 
 use super::argument_error::ArgumentError;
-use super::fail;
 use super::wrong_address::{OtherProtocol, unreachable_server};
+use super::{fail, warn};
 
 /// How long to wait for a response. This is longer than a gateway's deadline, because a person
 /// would rather wait than retry.
@@ -87,10 +87,25 @@ impl TokenArgs {
         let legacy_path = || std::env::var_os("TOLLKEEPER_ADMIN_TOKEN_FILE").map(PathBuf::from);
         let Some(file) = self.file.clone().or_else(legacy_path) else { return Ok(None) };
         let is_pipe = !file.is_file();
-        let token = text_file::read(&file).map_err(|error| CredentialsError::Token(file, error))?;
-        let token = token.trim().to_owned();
+        let token = match text_file::read(&file) {
+            Ok(text) => text.trim().to_owned(),
+            Err(error) => return Err(CredentialsError::Token(file, error)),
+        };
+        warn_if_malformed(&token, &file);
         Ok(Some(if is_pipe { self.piped.get_or_init(|| token).clone() } else { token }))
     }
+}
+
+/// Warns once about a token that cannot be valid. This is not an error, because the request may
+/// need no token.
+fn warn_if_malformed(token: &str, file: &Path) {
+    static WARNED: Once = Once::new();
+    let problem = match token.lines().count() {
+        0 => "is empty",
+        1 => return,
+        _ => "has more than one line",
+    };
+    WARNED.call_once(|| warn(&format!("the token file {} {problem}", file.display())));
 }
 
 pub(super) enum CommandError {

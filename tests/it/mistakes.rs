@@ -125,6 +125,15 @@ fn unusable_credentials_are_explained() {
     refused(&format!("{show} --token-file {two_lines}"), &["only a token, on one line"]);
     let empty = directory.write("empty", "");
     refused(&format!("{show} --token-file {empty}"), &["credentials from --token-file"]);
+    for (file, problem) in [(&empty, "is empty"), (&two_lines, "has more than one line")] {
+        for output in [
+            daemon.admin_command(&["status", "--token-file", file]),
+            daemon.client_command(&["check", "media", "GET /", "team=a", "--token-file", file]),
+        ] {
+            let warning = format!("the token file {file} {problem}");
+            assert_eq!(output.stderr.matches(&warning).count(), 1, "{output:?}");
+        }
+    }
     refused(&format!("{show} --tls {token}.d"), &["the directory does not exist"]);
 }
 

@@ -54,7 +54,7 @@ const SIZES: [(&str, u64); 9] = [
 
 pub(super) const MINUTE_OR_MONTH: &str = "did you mean `min` or `month`?";
 
-const TIME_UNIT_HELP: &str = "a unit of time is s, min, hour, day or week";
+const TIME_UNIT_HELP: &str = "a unit of time is ms, s, min, hour, day or week";
 
 /// An error in an amount, duration or quota string.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -487,7 +487,7 @@ mod tests {
             ("", "a number is missing; a duration is one number and one unit, as in"),
             ("s", "`s` is not a whole number; a duration is"),
             ("-1s", "`-` is not a whole number; a duration is"),
-            ("1", "a unit of time is missing; a unit of time is s, min, hour, day or week"),
+            ("1", "a unit of time is missing; a unit of time is ms, s, min, hour, day or week"),
             ("5m", "`m` is not a unit of time; did you mean `min` or `month`?"),
             ("1h30min", "`30` is not expected here; a duration is one number and one unit"),
             ("1.5h", "`1.5` is not a whole number; use a longer window"),
