@@ -8,6 +8,7 @@
 //! | `compaction` | keeps the log within its budget |
 //! | `damage` | finds and repairs corrupt files |
 //! | `shares` | acquires and flushes quota shares, and writes off failed holders |
+//! | `role_watcher` | records each new leader, and wakes the monitor when the node's role changes |
 //! | `monitor` | polls the members' status, compares `checksums`, raises `alarms` and applies `priorities` |
 
 mod start;
@@ -41,6 +42,8 @@ mod priorities;
 mod damage;
 
 mod shares;
+
+mod role_watcher;
 
 mod monitor;
 

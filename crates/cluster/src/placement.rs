@@ -157,6 +157,16 @@ impl Placement {
         }
     }
 
+    /// Records that `node` has won `term`, whether or not it still leads.
+    ///
+    /// Does nothing before the first call to [`Self::record_leader`]. Until then, Raft may report
+    /// the leader from before this node's restart.
+    pub(crate) fn record_election(&mut self, node: NodeId, term: u64, now: u64) {
+        if self.leader.is_some() {
+            self.record_leader(node, term, now);
+        }
+    }
+
     pub(crate) fn record_failure(&mut self, node: NodeId) {
         let peer = self.peers.entry(node).or_default();
         peer.failures = peer.failures.saturating_add(1);
@@ -301,6 +311,21 @@ mod tests {
         placement.record_leader(2, 300, 0);
         placement.record_leader(2, 301, STABLE_LEADER_NANOS);
         assert_eq!(placement.probation(2, SHORTEST), SHORTEST);
+    }
+
+    #[test]
+    fn a_leader_from_before_a_restart_gets_no_back_off() {
+        let mut placement = Placement::default();
+        placement.record_election(2, 7, 0);
+        placement.record_election(1, 8, SECOND);
+        placement.record_leader(1, 8, SECOND);
+        assert_eq!(placement.probation(2, SHORTEST), SHORTEST);
+
+        placement.record_election(2, 9, 2 * SECOND);
+        placement.record_leader(2, 9, 2 * SECOND);
+        placement.record_election(1, 10, 3 * SECOND);
+        placement.record_leader(1, 10, 3 * SECOND);
+        assert_eq!(placement.probation(2, SHORTEST), 3 * SHORTEST);
     }
 
     #[test]

@@ -121,6 +121,39 @@ fn an_operators_transfer_suspends_priorities_across_restarts_until_it_expires() 
     assert!(cluster.leads_within(PREFERRED, ROUNDS_TICKS));
 }
 
+/// Regression test: a node missed a leader whose term ended before its first heartbeat, or while
+/// the node waited for the status of a partitioned peer. That leader then got no back-off.
+#[test]
+fn even_the_shortest_term_counts_towards_the_back_off() {
+    const TERMS: u32 = 12;
+    let transfer = |cluster: &mut TestCluster, to: usize| {
+        cluster.spawn_on_leader(|node| async move { _ = node.transfer(Some(id(to))).await });
+        assert!((0..ROUNDS_TICKS).any(|_| {
+            cluster.run(1);
+            cluster.current_leader() == Some(to)
+        }));
+    };
+
+    let failures = [false, true].map(|is_partitioned| {
+        let mut cluster = TestCluster::start_configured(1, 3, |node| {
+            node.leader_priority = u8::from(node.number == PREFERRED);
+            node.tuning.leader_probation = Tuning::DEFAULT.leader_probation;
+        });
+        for other in [0, PREFERRED] {
+            cluster.set_link(1, other, is_partitioned);
+        }
+        for _ in 0..TERMS {
+            transfer(&mut cluster, PREFERRED);
+            transfer(&mut cluster, 0);
+            // The terms fall at different times within a round of status requests.
+            cluster.run(700);
+        }
+        cluster.run(ROUNDS_TICKS);
+        cluster.running_node(0).cluster_node.status().pending_transfer.unwrap().failures
+    });
+    assert_eq!(failures, [TERMS; 2]);
+}
+
 #[test]
 fn early_replies_resume_after_a_failed_transfer() {
     let mut cluster = TestCluster::start_configured(1, 3, |node| node.replies_early = true);

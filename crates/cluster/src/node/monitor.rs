@@ -14,14 +14,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-use std::sync::{PoisonError, Weak};
+use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use openraft::async_runtime::watch::{RecvError, WatchReceiver};
-use openraft::metrics::RaftServerMetrics;
-use openraft::type_config::alias::WatchReceiverOf;
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, ServerState};
+use tokio::sync::Notify;
 use tokio::time::sleep_until;
 use tollkeeper_platform::clock::DriftWatchdog;
 use tollkeeper_platform::logging;
@@ -47,38 +46,8 @@ const STATUS_INTERVAL: Duration = Tick::SLOW.saturating_mul(4);
 /// is too few, because links take time to connect.
 const UNAVAILABLE_ROUNDS_MAX: u64 = 2;
 
-type Role = RaftServerMetrics<TypeConfig>;
-
-/// A watcher for changes in the node's vote, role, leader or membership. It filters out the updates
-/// that Raft publishes for every message from the leader.
-struct RoleChanges {
-    reports: WatchReceiverOf<TypeConfig, Role>,
-    seen: Option<Role>,
-}
-
-impl RoleChanges {
-    fn new(node: &ClusterNode) -> Self {
-        Self { reports: node.raft.server_metrics(), seen: None }
-    }
-
-    /// Waits for the next change. Fails once Raft has stopped.
-    async fn changed(&mut self) -> Result<(), RecvError> {
-        loop {
-            self.reports.changed().await?;
-            let role = Role { last_leader_contact: None, ..self.reports.borrow_watched().clone() };
-            if self.seen.as_ref() != Some(&role) {
-                self.seen = Some(role);
-                return Ok(());
-            }
-        }
-    }
-}
-
-/// Runs the monitor until the node is dropped.
-pub(super) async fn monitor(running: Weak<ClusterNode>, tick: Tick) {
-    let Some(mut changes) = running.upgrade().map(|node| RoleChanges::new(&node)) else {
-        return;
-    };
+/// Runs the monitor until the node is dropped. `role_changed` wakes it between ticks.
+pub(super) async fn monitor(running: Weak<ClusterNode>, role_changed: Arc<Notify>, tick: Tick) {
     let mut round_at = tick.next(STATUS_INTERVAL);
     let mut monitor = Monitor::default();
     let mut is_stable = false;
@@ -86,7 +55,7 @@ pub(super) async fn monitor(running: Weak<ClusterNode>, tick: Tick) {
     loop {
         select! {
             () = sleep_until(if is_stable { tick.slow() } else { tick.fast() }) => {}
-            Ok(()) = changes.changed() => {}
+            () = role_changed.notified() => {}
         }
         let Some(running) = running.upgrade() else { return };
 

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::{Config, Raft, SnapshotPolicy};
+use tokio::sync::Notify;
 
 use crate::batcher::{Batcher, Inbox};
 use crate::early::EarlyReplies;
@@ -31,6 +32,7 @@ use super::damage::run_scrubber;
 use super::heartbeats::run_heartbeats;
 use super::messages::{MessageHandler, PeerLinks};
 use super::monitor::monitor;
+use super::role_watcher::watch_role;
 use super::shares::run_share_manager;
 use super::{APPEND_ENTRIES_MAX, ClusterNode};
 
@@ -211,7 +213,10 @@ impl ClusterNode {
         tokio::spawn(run_scrubber(Arc::downgrade(self), Arc::clone(&storage)));
         tokio::spawn(run_compaction(Arc::downgrade(self), storage, tick));
         tokio::spawn(run_share_manager(Arc::downgrade(self), incarnation));
-        tokio::spawn(monitor(Arc::downgrade(self), tick));
+
+        let role_changed = Arc::new(Notify::new());
+        tokio::spawn(watch_role(Arc::downgrade(self), Arc::clone(&role_changed)));
+        tokio::spawn(monitor(Arc::downgrade(self), role_changed, tick));
     }
 }
 
