@@ -16,6 +16,8 @@ mod site;
 
 mod faults;
 
+mod stalled_links;
+
 mod departures;
 
 mod ids;

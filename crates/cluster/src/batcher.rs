@@ -475,13 +475,14 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         loop {
             let mut frame = ForwardFrame::new(term, last_sequence);
             let mut bytes = 0;
-            while let Some((id, payload)) = self
+            while let Some((id, payload, submitted_at)) = self
                 .proposals
                 .next_to_forward(term, |more| bytes == 0 || bytes + more < FRAME_BYTES_MAX)
             {
-                let proposal = Proposal::new(id, payload);
+                let proposal = Proposal::new(id, payload, submitted_at);
                 bytes += proposal.bytes() + FRAMING_BYTES_MAX;
                 last_sequence = last_sequence.max(id.sequence);
+                frame.submitted_at = frame.submitted_at.into_iter().chain(submitted_at).min();
                 frame.proposals.push(proposal);
             }
 
@@ -511,11 +512,12 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         // Forwarded ones stay in the inbox, and a full inbox pauses the links.
         let (mut local, forwarded) = leader_state.queued_callers_by_origin();
         while local < QUEUE_MAX
-            && let Some((id, payload)) = self.proposals.next_to_forward(term, |_| true)
+            && let Some((id, payload, submitted_at)) =
+                self.proposals.next_to_forward(term, |_| true)
         {
             // No deduplication is needed: `Proposals` hands out a proposal again only after it was
             // returned.
-            local += leader_state.push_local(Proposal::new(id, payload));
+            local += leader_state.push_local(Proposal::new(id, payload, submitted_at));
         }
 
         if forwarded >= QUEUE_MAX {

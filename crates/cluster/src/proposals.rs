@@ -9,7 +9,7 @@
 //! | result | when | charged |
 //! | --- | --- | --- |
 //! | the outcome | this node applied the entry | as the outcome says |
-//! | `StalePolicy` | the entry was applied under another policy version | no |
+//! | `StalePolicy` | the policy version or the calendar window had changed | no |
 //! | `DeadlineExceeded` | the caller's deadline passed before it was forwarded | no |
 //! | `NoQuorum` | it waited [`Timing::leader_wait`], at least partly without a leader | no |
 //! | `Overloaded` | too much is queued here or at the leader | no |
@@ -368,7 +368,8 @@ impl Proposals {
     }
 
     /// Returns the next proposal for the leader of `term` if `fits` accepts its size, and marks it
-    /// as forwarded. Callers whose deadline has passed are failed instead.
+    /// as forwarded. Callers whose deadline has passed are failed instead. The last element is the
+    /// calendar time at which the proposal was submitted.
     ///
     /// Returns `None` while proposals from earlier terms are in doubt, because those may have to be
     /// resent first.
@@ -376,7 +377,7 @@ impl Proposals {
         &self,
         term: u64,
         fits: impl Fn(usize) -> bool,
-    ) -> Option<(ProposalId, ProposalPayload)> {
+    ) -> Option<(ProposalId, ProposalPayload, Option<UtcTime>)> {
         let now = self.clocks.raw();
         let mut state = self.lock();
         let state = &mut *state;
@@ -411,7 +412,8 @@ impl Proposals {
             let first_at = pending.forwarded.map_or(now, |forwarded| forwarded.first_at);
             pending.forwarded = Some(Forwarded { term, first_at });
             let id = ProposalId { node: self.node, incarnation: self.incarnation, sequence };
-            return Some((id, pending.payload.clone()));
+            let submitted_at = state.applied.calendar_at(pending.submitted_at);
+            return Some((id, pending.payload.clone(), submitted_at));
         }
         None
     }
@@ -516,8 +518,8 @@ impl Proposals {
         }
     }
 
-    /// Completes a batch that was skipped because it was not resolved under `policy`, the version
-    /// in force.
+    /// Completes a batch that was skipped because it was resolved for another calendar window, or
+    /// not under `policy`, the version in force.
     ///
     /// A waiting caller gets `StalePolicy` and resolves the batch again. A batch without a caller
     /// is resubmitted unchanged under `policy`.

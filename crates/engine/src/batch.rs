@@ -211,7 +211,8 @@ impl Outcomes {
 /// Each variant's comment begins with who must act, as in [`Refusal`](crate::decision::Refusal).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SubmitError {
-    /// Us: the policy changed before the decision. The requests must be resolved again.
+    /// Us: the policy or a calendar window changed before the decision. The requests must be
+    /// resolved again.
     StalePolicy,
     /// Operator: no leader is in contact with a quorum.
     NoQuorum,

@@ -210,7 +210,14 @@ fn proposal(node: NodeId, sequence: u64) -> ProposalId {
 
 fn undecodable_batch(id: ProposalId) -> ProposedBatch {
     let body = Bytes::from_static(b"no commands");
-    ProposedBatch { id, policy: FIRST_POLICY, refused: Vec::new(), body, callers: 1 }
+    ProposedBatch {
+        id,
+        policy: FIRST_POLICY,
+        refused: Vec::new(),
+        body,
+        callers: 1,
+        submitted_at: None,
+    }
 }
 
 /// Regression test: one malformed entry stopped all nodes, and did so again at every restart.

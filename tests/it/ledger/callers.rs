@@ -54,7 +54,7 @@ impl Clock {
         system + SignedDuration::from_secs(self.ahead_seconds)
     }
 
-    fn since(self, began: Timestamp) -> Span {
+    pub(super) fn since(self, began: Timestamp) -> Span {
         Span { from: began - CLOCK_ERROR, to: self.now() + CLOCK_ERROR }
     }
 }

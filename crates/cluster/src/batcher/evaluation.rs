@@ -129,6 +129,7 @@ impl EvaluationQueue {
                 refused: Vec::new(),
                 body: Default::default(),
                 callers: 1,
+                submitted_at: None,
             };
             set_command(&mut batch, Command::Effects { bytes: record.len() as u32 }, record);
             Proposal::Batch(batch)

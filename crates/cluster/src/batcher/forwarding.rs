@@ -3,6 +3,7 @@
 //! These frames are never stored, so their layout may change with the peer protocol version.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use tollkeeper_engine::time::UtcTime;
 
 use crate::formats::entry::{Action, EntryData, Malformed, ProposalId, ProposedBatch};
 use crate::proposals::ProposalPayload;
@@ -10,12 +11,15 @@ use crate::proposals::ProposalPayload;
 /// `term` (8 bytes), `prev_sequence` (8) and the number of proposals (4).
 const FRAME_HEADER_BYTES: usize = 20;
 
+/// The flags (1 byte) and `submitted_at` (8), which follow the proposals. Releases up to 0.5.0 omit the
+/// trailer, and ignore it.
+const FRAME_TRAILER_BYTES: usize = 9;
+
 // The first byte of each proposal in a frame.
 const KIND_BATCH: u8 = 1;
 const KIND_CHANGE: u8 = 2;
 
-/// The bit of `changes_may_overtake` in the flags, which are the last byte of a frame. Releases up
-/// to 0.5.0 omit that byte, and ignore it.
+/// The bit of `changes_may_overtake` in the flags.
 const CHANGES_MAY_OVERTAKE: u8 = 1;
 
 /// A command batch or a change that has an id, but is not yet in a log entry.
@@ -32,11 +36,20 @@ impl Proposal {
         }
     }
 
-    pub(super) fn new(id: ProposalId, payload: ProposalPayload) -> Self {
+    pub(super) fn new(
+        id: ProposalId,
+        payload: ProposalPayload,
+        submitted_at: Option<UtcTime>,
+    ) -> Self {
         match payload {
-            ProposalPayload::Batch { policy, body } => {
-                Self::Batch(ProposedBatch { id, policy, refused: Vec::new(), body, callers: 1 })
-            }
+            ProposalPayload::Batch { policy, body } => Self::Batch(ProposedBatch {
+                id,
+                policy,
+                refused: Vec::new(),
+                body,
+                callers: 1,
+                submitted_at,
+            }),
             ProposalPayload::Change(change) => Self::Change(id, change),
         }
     }
@@ -73,16 +86,24 @@ pub(super) struct ForwardFrame {
     /// Whether the leader may propose the sender's changes ahead of its earlier batches. An older
     /// sender could conclude that those batches are lost, and charge their requests again.
     pub(super) changes_may_overtake: bool,
+    /// The sender's calendar time when the oldest of the proposals was submitted, if known.
+    pub(super) submitted_at: Option<UtcTime>,
 }
 
 impl ForwardFrame {
     pub(super) fn new(term: u64, prev_sequence: u64) -> Self {
-        Self { term, prev_sequence, proposals: Vec::new(), changes_may_overtake: true }
+        Self {
+            term,
+            prev_sequence,
+            proposals: Vec::new(),
+            changes_may_overtake: true,
+            submitted_at: None,
+        }
     }
 
     pub(super) fn encode(&self) -> Bytes {
         let bytes: usize = self.proposals.iter().map(|proposal| 1 + proposal.bytes()).sum();
-        let mut out = BytesMut::with_capacity(FRAME_HEADER_BYTES + bytes + 1);
+        let mut out = BytesMut::with_capacity(FRAME_HEADER_BYTES + bytes + FRAME_TRAILER_BYTES);
         out.put_u64_le(self.term);
         out.put_u64_le(self.prev_sequence);
         out.put_u32_le(self.proposals.len() as u32);
@@ -102,6 +123,7 @@ impl ForwardFrame {
             }
         }
         out.put_u8(if self.changes_may_overtake { CHANGES_MAY_OVERTAKE } else { 0 });
+        out.put_u64_le(self.submitted_at.map_or(0, UtcTime::as_nanos));
         out.freeze()
     }
 
@@ -138,7 +160,9 @@ impl ForwardFrame {
             });
         }
         let changes_may_overtake = bytes.try_get_u8().unwrap_or(0) & CHANGES_MAY_OVERTAKE != 0;
-        Ok(Self { term, prev_sequence, proposals, changes_may_overtake })
+        let submitted_at =
+            bytes.try_get_u64_le().ok().filter(|at| *at > 0).map(UtcTime::from_nanos);
+        Ok(Self { term, prev_sequence, proposals, changes_may_overtake, submitted_at })
     }
 }
 
@@ -167,4 +191,18 @@ pub(crate) fn forwarded_batches(bytes: Bytes) -> Vec<Bytes> {
         Proposal::Change(..) => None,
     };
     read.proposals.into_iter().filter_map(batch).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_frame_of_release_0_5_0_has_no_time() {
+        let submitted_at = Some(UtcTime::from_nanos(7));
+        let bytes = ForwardFrame { submitted_at, ..ForwardFrame::new(1, 2) }.encode();
+        let old = bytes.slice(..bytes.len() - FRAME_TRAILER_BYTES);
+        assert_eq!(ForwardFrame::decode(old).unwrap().submitted_at, None);
+        assert_eq!(ForwardFrame::decode(bytes).unwrap().submitted_at, submitted_at);
+    }
 }

@@ -247,7 +247,7 @@ impl LeaderState {
             return;
         }
 
-        for proposal in frame.proposals {
+        for mut proposal in frame.proposals {
             let ProposalId { node, incarnation, sequence } = *proposal.id();
             let last =
                 self.received.entry(node).or_insert(LastReceived { incarnation, sequence: 0 });
@@ -258,6 +258,9 @@ impl LeaderState {
                 continue;
             }
             let prev_sequence = core::mem::replace(&mut last.sequence, sequence);
+            if let Proposal::Batch(batch) = &mut proposal {
+                batch.submitted_at = frame.submitted_at;
+            }
 
             match validate(&proposal, host, &mut self.scratch_batch) {
                 Ok(()) => self.push(proposal, prev_sequence, frame.changes_may_overtake),
@@ -398,8 +401,7 @@ impl LeaderState {
             let is_never_refused =
                 is_from_share_holder(&batch.body) || matches!(batch.policy, ANY_POLICY | TOO_NEW);
             if !is_never_refused {
-                if has_other_window(&batch.body, now) {
-                    // The batch was resolved for a different calendar window than the one at `now`.
+                if has_other_window(&batch.body, batch.submitted_at, now) {
                     batch.policy = NO_POLICY;
                 }
                 needs = refuse_without_capacity(&table, &mut headroom, &mut batch, count, now);

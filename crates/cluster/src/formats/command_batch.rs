@@ -10,7 +10,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tollkeeper_engine::batch::{COMMANDS_MAX, Command, CommandBatch, Operands};
-use tollkeeper_engine::billing::totals::{TotalsEvent, to_epoch_secs};
+use tollkeeper_engine::billing::totals::{TotalsEvent, from_epoch_secs, to_epoch_secs};
 use tollkeeper_engine::charge::{CHARGES_MAX, Charge};
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::permit::PermitId;
@@ -20,7 +20,7 @@ use tollkeeper_engine::session::{IdempotencyKey, RequestId};
 use tollkeeper_engine::shares::{ShareHolderId, ShareHolderStep};
 use tollkeeper_engine::store::Call;
 use tollkeeper_engine::store::effects::EffectsRecord;
-use tollkeeper_engine::time::{Nanos, Now};
+use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 
 use crate::formats::amendment::{decode_amendment, encode_amendment};
 use crate::formats::malformed::{Malformed, malformed, split_slice};
@@ -277,15 +277,23 @@ pub(crate) fn templates(batch: &[u8]) -> impl Iterator<Item = Charge> {
     templates.filter_map(|template| decode_template(template).ok())
 }
 
-/// Returns whether an encoded batch names a calendar window other than the one at `now`.
+/// Returns whether an encoded batch names a calendar window that it must not be charged to at `now`.
 ///
-/// A node's time may be ahead of the log's, and opening the next window early would renew the quota
-/// before the current window ends.
-pub(crate) fn has_other_window(batch: &[u8], now: Now) -> bool {
+/// - The window has not opened. A node's time may be ahead of the log's, and opening the next
+///   window early would renew the quota before the current window ends.
+/// - The window and the next one have both ended.
+/// - The window has ended since `submitted_at`. The caller may already have a fallback response in
+///   that window, and its node may no longer be able to move the charge back or record a gap.
+///
+/// Deferred writes and refunds name a window that ended before they were submitted, and pass.
+pub(crate) fn has_other_window(batch: &[u8], submitted_at: Option<UtcTime>, now: Now) -> bool {
+    let has_just_ended =
+        |end: UtcTime| end <= now.calendar() && submitted_at.is_some_and(|at| at < end);
     templates(batch).any(|template| match template.quota {
         Quota::Calendar(calendar) | Quota::Prepaid(calendar) => {
             !calendar.is_valid_at(now)
                 || calendar.boundaries().opens_at > to_epoch_secs(now.calendar())
+                || has_just_ended(from_epoch_secs(calendar.boundaries().ends_at))
         }
         _ => false,
     })

@@ -108,6 +108,9 @@ pub struct ProposedBatch {
     pub body: Bytes,
     /// The leader's estimate of how many callers are waiting for the batch. Not stored in the log.
     pub callers: usize,
+    /// The origin node's calendar time when the batch was submitted, or slightly earlier. Releases
+    /// up to 0.5.0 do not send it. Not stored in the log.
+    pub submitted_at: Option<UtcTime>,
 }
 
 const KIND_BATCHES: u8 = 1;
@@ -326,7 +329,8 @@ impl ProposedBatch {
             (position, Refusal::TableFull { limit, keys_max: records.get_u64_le() })
         });
         let refused = refused.collect();
-        Ok(Self { id, policy, refused, body: split_bytes(bytes, body_bytes)?, callers: 1 })
+        let body = split_bytes(bytes, body_bytes)?;
+        Ok(Self { id, policy, refused, body, callers: 1, submitted_at: None })
     }
 }
 

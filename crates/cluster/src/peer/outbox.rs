@@ -238,6 +238,7 @@ mod tests {
             refused: Vec::new(),
             body: body.freeze(),
             callers: 1,
+            submitted_at: None,
         };
         let data = EntryData {
             now: Now::default(),

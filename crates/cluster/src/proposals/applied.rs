@@ -1,6 +1,6 @@
 //! The position and time of the last applied log entry.
 
-use tollkeeper_engine::time::{Nanos, Now};
+use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 
 use crate::types::{LeaderId, LogId};
 
@@ -21,6 +21,14 @@ impl AppliedState {
     pub fn now_at(&self, raw: u64) -> Option<Now> {
         let passed = Nanos::new(raw.saturating_sub(self.raw));
         (self.now != Now::default()).then(|| self.now.after(passed))
+    }
+
+    /// Returns the calendar time at `raw`, which may be before the last entry was applied.
+    pub(super) fn calendar_at(&self, raw: u64) -> Option<UtcTime> {
+        let mut now = self.now_at(raw)?;
+        let earlier_by = self.raw.saturating_sub(raw);
+        now.utc = UtcTime::from_nanos(now.utc.as_nanos().saturating_sub(earlier_by));
+        Some(now.calendar())
     }
 
     /// Returns the leader that proposed the last applied entry.

@@ -63,7 +63,7 @@ fn now(nanos: u64) -> Option<Now> {
 
 fn forwarded(proposals: &Proposals, term: u64) -> Vec<u64> {
     core::iter::from_fn(|| proposals.next_to_forward(term, |_| true))
-        .map(|(id, _)| id.sequence)
+        .map(|(id, ..)| id.sequence)
         .collect()
 }
 
@@ -90,6 +90,22 @@ fn a_proposal_is_forwarded_again_only_once_it_is_known_to_be_lost() {
     drop(answers);
 }
 
+#[test]
+fn a_resent_proposal_keeps_its_submission_time() {
+    let (proposals, clock) = new_proposals();
+    proposals.record_applied(entry(1, 10), now(1000));
+    clock.0.store(20, Ordering::Relaxed);
+    let _answer = proposals.submit(&batch(), 5, None);
+    let submitted_at = || proposals.next_to_forward(1, |_| true).unwrap().2;
+    clock.0.store(50, Ordering::Relaxed);
+    assert_eq!(submitted_at(), Some(UtcTime::from_nanos(1020)));
+
+    clock.0.store(500, Ordering::Relaxed);
+    proposals.record_applied(entry(1, 11), now(1500));
+    proposals.requeue(1);
+    assert_eq!(submitted_at(), Some(UtcTime::from_nanos(1020)));
+}
+
 /// One read of a client may bring five batches of 1,024 releases. They once made an entry that no
 /// node could apply.
 #[test]
@@ -110,7 +126,7 @@ fn a_batch_that_no_node_could_apply_is_refused() {
     assert_eq!(proposals.waiting(), 0);
     let largest = releases(COMMANDS_MAX);
     let _answer = proposals.submit(&largest, 5, None);
-    let Some((_, ProposalPayload::Batch { body, .. })) = proposals.next_to_forward(1, |_| true)
+    let Some((_, ProposalPayload::Batch { body, .. }, _)) = proposals.next_to_forward(1, |_| true)
     else {
         panic!("it is not forwarded");
     };
@@ -126,20 +142,20 @@ fn releases_that_nobody_waits_for_survive_a_change_of_the_policy() {
     let (proposals, _) = new_proposals();
     let commands = vec![Command::Release(PermitId([3; 16]))];
     proposals.submit_without_reply(&CommandBatch { commands, ..CommandBatch::default() }, 5);
-    let (id, ProposalPayload::Batch { policy: 5, body }) =
+    let (id, ProposalPayload::Batch { policy: 5, body }, _) =
         proposals.next_to_forward(1, |_| true).unwrap()
     else {
         panic!("another policy");
     };
     proposals.complete_stale(&id, 6);
-    let (again, payload) = proposals.next_to_forward(1, |_| true).unwrap();
+    let (again, payload, _) = proposals.next_to_forward(1, |_| true).unwrap();
     assert_eq!(
         (again.sequence, payload),
         (id.sequence + 1, ProposalPayload::Batch { policy: 6, body })
     );
     // Whoever waits resolves its requests by the new policy.
     let mut answer = proposals.submit(&batch(), 5, None);
-    let (id, _) = proposals.next_to_forward(1, |_| true).unwrap();
+    let (id, ..) = proposals.next_to_forward(1, |_| true).unwrap();
     proposals.complete_stale(&id, 6);
     assert_eq!(answer.try_recv().unwrap().unwrap_err(), SubmitError::StalePolicy);
     assert_eq!(proposals.waiting(), 1);
@@ -372,7 +388,7 @@ proptest! {
         }
 
         let mut log = new_log();
-        while let Some((id, ProposalPayload::Batch { policy, body })) = proposals.next_to_forward(1, |_| true) {
+        while let Some((id, ProposalPayload::Batch { policy, body }, _)) = proposals.next_to_forward(1, |_| true) {
             let mut commands = CommandBatch::default();
             decode_batch(body, &mut commands).unwrap();
             proposals.complete_batch(&id, log(&commands, policy));

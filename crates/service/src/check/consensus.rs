@@ -4,8 +4,8 @@
 //! batch*. The receiving node resolves the requests, every node applies the same commands, and the
 //! receiving node responds once it has applied the entry.
 //!
-//! If the policy changes in between, the batch is rejected as stale. The node then resolves the
-//! requests again from their stored values, and submits a new batch.
+//! If the policy changes or a calendar window ends in between, the batch is rejected as stale. The
+//! node then resolves the requests again from their stored values, and submits a new batch.
 //!
 //! If a caller is about to time out, the node falls back without waiting for the log (see
 //! `reconciliation.rs`). A batch that changes [totals](tollkeeper_engine::billing::totals) sets

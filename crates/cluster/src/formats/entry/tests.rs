@@ -143,6 +143,7 @@ fn data() -> impl Strategy<Value = EntryData> {
             refused: refused.collect(),
             body: encoded(&commands),
             callers: 1,
+            submitted_at: None,
         }
     });
     let action = prop_oneof![
@@ -240,8 +241,14 @@ fn the_bytes_of_format_1_never_change() {
         ..CommandBatch::default()
     };
     let id = ProposalId { node: 1, incarnation: 2, sequence: 3 };
-    let proposed =
-        ProposedBatch { id, policy: 5, refused: Vec::new(), body: encoded(&batch), callers: 1 };
+    let proposed = ProposedBatch {
+        id,
+        policy: 5,
+        refused: Vec::new(),
+        body: encoded(&batch),
+        callers: 1,
+        submitted_at: None,
+    };
     let now = Now::new(Timestamp::from_nanos(6), UtcTime::from_nanos(7));
     let bytes =
         EntryData { now, apply_version: 1, action: Action::Batches(vec![proposed]) }.encode();
@@ -334,10 +341,10 @@ proptest! {
     }
 }
 
-/// Regression: a check from a node whose time was ahead opened tomorrow's counter before midnight.
-#[test]
-fn a_leader_takes_no_window_before_it_opens() {
-    const DAY: u32 = 86_400;
+const DAY: u32 = 86_400;
+
+/// Returns whether a leader rejects a check for the second day of the epoch at `second`.
+fn is_stale(submitted_at: Option<UtcTime>, second: u32) -> bool {
     let at = Boundaries { opens_at: DAY, ends_at: 2 * DAY, next_ends_at: 3 * DAY };
     let quota = Quota::calendar(5, Period::Day, at).unwrap();
     let batch = CommandBatch {
@@ -345,15 +352,24 @@ fn a_leader_takes_no_window_before_it_opens() {
         charges: vec![Charge::new(Key::from_words([1, 2]), quota, 1, LimitId(1))],
         ..CommandBatch::default()
     };
-    let mut body = BytesMut::new();
-    encode_batch(&batch, &mut body);
+    let now = tollkeeper_engine::billing::totals::from_epoch_secs(second);
+    has_other_window(&encoded(&batch), submitted_at, Now::new(Timestamp::default(), now))
+}
 
-    let is_stale = [DAY - 1, DAY, 3 * DAY - 1, 3 * DAY].map(|second| {
-        let now = Now::new(
-            Timestamp::default(),
-            tollkeeper_engine::billing::totals::from_epoch_secs(second),
-        );
-        has_other_window(&body.clone().freeze(), now)
+/// Regression: a check from a node whose time was ahead opened tomorrow's counter before midnight.
+#[test]
+fn a_leader_takes_no_window_before_it_opens() {
+    let seconds = [DAY - 1, DAY, 3 * DAY - 1, 3 * DAY];
+    assert_eq!(seconds.map(|second| is_stale(None, second)), [true, false, false, true]);
+}
+
+/// Regression: a crashed node's delayed check was billed in the next window, without a gap.
+#[test]
+fn a_batch_is_stale_if_its_window_has_ended_since_it_was_submitted() {
+    let midnight_millis = i64::from(2 * DAY) * 1000;
+    let verdicts = [-60_000, -1, 0, 500].map(|millis| {
+        let submitted_at = UtcTime::from_nanos((midnight_millis + millis) as u64 * 1_000_000);
+        [2 * DAY - 1, 2 * DAY].map(|second| is_stale(Some(submitted_at), second))
     });
-    assert_eq!(is_stale, [true, false, false, true]);
+    assert_eq!(verdicts, [[false, true], [false, true], [false; 2], [false; 2]]);
 }
