@@ -235,7 +235,7 @@ impl SubmitError {
     pub const fn describe(self) -> &'static str {
         match self {
             Self::StalePolicy => {
-                "the policy changed before the decision; nothing was charged, ask again"
+                "the policy or the window changed before the decision; nothing was charged, ask again"
             }
             Self::NoQuorum => "no leader is in contact with a majority; nothing was charged",
             Self::UnknownOutcome => {

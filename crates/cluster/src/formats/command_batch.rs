@@ -285,15 +285,15 @@ pub(crate) fn templates(batch: &[u8]) -> impl Iterator<Item = Charge> {
 /// - The window has ended since `submitted_at`. The caller may already have a fallback response in
 ///   that window, and its node may no longer be able to move the charge back or record a gap.
 ///
-/// Deferred writes and refunds name a window that ended before they were submitted, and pass.
+/// A batch that is submitted after its window has ended, such as a late deferred write, is accepted.
 pub(crate) fn has_other_window(batch: &[u8], submitted_at: Option<UtcTime>, now: Now) -> bool {
-    let has_just_ended =
+    let has_ended_since_submission =
         |end: UtcTime| end <= now.calendar() && submitted_at.is_some_and(|at| at < end);
     templates(batch).any(|template| match template.quota {
         Quota::Calendar(calendar) | Quota::Prepaid(calendar) => {
             !calendar.is_valid_at(now)
                 || calendar.boundaries().opens_at > to_epoch_secs(now.calendar())
-                || has_just_ended(from_epoch_secs(calendar.boundaries().ends_at))
+                || has_ended_since_submission(from_epoch_secs(calendar.boundaries().ends_at))
         }
         _ => false,
     })

@@ -108,8 +108,8 @@ pub struct ProposedBatch {
     pub body: Bytes,
     /// The leader's estimate of how many callers are waiting for the batch. Not stored in the log.
     pub callers: usize,
-    /// The origin node's calendar time when the batch was submitted, or slightly earlier. Releases
-    /// up to 0.5.0 do not send it. Not stored in the log.
+    /// The origin node's calendar time when the batch, or the oldest batch in its frame, was
+    /// submitted. Releases up to 0.5.0 do not send it. Not stored in the log.
     pub submitted_at: Option<UtcTime>,
 }
 

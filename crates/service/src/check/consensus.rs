@@ -45,7 +45,7 @@ use super::relay::RelayPoller;
 use super::request::policy_change::{can_switch_policy, reject_submitted, resolve_again};
 use super::request::{ItemStage, Operation, Owner, RefusedItem, Requests, ServiceView};
 
-/// The maximum number of attempts for a batch whose policy version keeps going stale.
+/// The maximum number of attempts for a batch that keeps going stale.
 const ATTEMPTS_MAX: u32 = 3;
 
 /// An upper bound for the timer. Every wait for the log ends sooner.
@@ -55,7 +55,8 @@ const TIMER_MAX: Duration = Duration::from_secs(3600);
 /// `Decider::decide`, and the policy that they were last resolved under.
 ///
 /// A frontend drops the future if the client disconnects. That releases the permits that the
-/// client's checks have acquired, or acquire later.
+/// client's checks have acquired, or acquire later. Requests other than checks still take effect,
+/// even if their batch goes stale.
 pub(super) struct PendingRequests {
     service: Arc<Service>,
     loaded: Arc<LoadedPolicy>,
@@ -69,6 +70,8 @@ pub(super) struct PendingRequests {
     fallback_at: Option<Duration>,
     /// Whether the timer in `requests`, which is reused, applies to the current batch.
     is_timer_set: bool,
+    /// Whether the client has disconnected, so that nothing needs a fallback response.
+    is_detached: bool,
 }
 
 impl PendingRequests {
@@ -109,6 +112,7 @@ impl PendingRequests {
             submitted_at: clock.now(),
             fallback_at,
             is_timer_set: false,
+            is_detached: false,
         });
         pending.set_timer(None);
         Some(pending)
@@ -133,7 +137,8 @@ impl PendingRequests {
     }
 
     fn is_due(&mut self, context: &mut Context<'_>) -> bool {
-        let timer = self.requests.submission.timer.as_mut().filter(|_| self.is_timer_set);
+        let may_fall_back = self.is_timer_set && !self.is_detached;
+        let timer = self.requests.submission.timer.as_mut().filter(|_| may_fall_back);
         timer.is_some_and(|timer| timer.as_mut().poll(context).is_ready())
     }
 
@@ -173,6 +178,39 @@ impl PendingRequests {
         let reply = core::mem::replace(&mut self.reply, oneshot::channel().1);
         tokio::spawn(in_flight.track(reply));
     }
+
+    /// Returns whether the log has a request whose effect matters without a response, such as a
+    /// report, a settlement or a release.
+    fn awaits_non_check(&self) -> bool {
+        self.requests.items.iter().any(|item| {
+            let is_check = matches!(
+                item.operation,
+                Operation::CheckOne { .. } | Operation::Check { .. } | Operation::CheckInline(_)
+            );
+            !is_check && matches!(item.stage, ItemStage::Submitted(_))
+        })
+    }
+
+    /// Moves the requests to a task of their own, which resubmits them if their batch is stale.
+    #[cold]
+    fn detach(&mut self, runtime: &runtime::Handle) {
+        let mut detached = Self {
+            service: Arc::clone(&self.service),
+            loaded: Arc::clone(&self.loaded),
+            requests: core::mem::take(&mut self.requests),
+            reply: core::mem::replace(&mut self.reply, oneshot::channel().1),
+            relay: RelayPoller::default(),
+            is_detached: true,
+            ..*self
+        };
+        runtime.spawn(async move {
+            // Put the requests back, so that `drop` releases their permits. `drop` awaits `reply`,
+            // and a completed receiver must not be polled again.
+            detached.requests = (&mut detached).await.0;
+            detached.reply = oneshot::channel().1;
+            drop(detached);
+        });
+    }
 }
 
 impl Future for PendingRequests {
@@ -195,6 +233,7 @@ impl Future for PendingRequests {
             let result = result.unwrap_or(Err(SubmitError::UnknownOutcome));
             if matches!(result, Err(SubmitError::UnknownOutcome))
                 && this.requests.submission.batch.wants_late_outcomes
+                && !this.is_detached
             {
                 this.reply = oneshot::channel().1;
                 this.fall_back_early();
@@ -295,8 +334,16 @@ fn retry_without_full_limits(
 }
 
 impl Drop for PendingRequests {
-    /// Releases the permits that no caller will learn about.
+    /// Lets requests other than checks finish, and releases the permits that no caller will learn
+    /// about.
     fn drop(&mut self) {
+        if self.awaits_non_check()
+            && !self.is_detached
+            && let Ok(runtime) = runtime::Handle::try_current()
+        {
+            return self.detach(&runtime);
+        }
+
         let mut releases = Vec::new();
         let mut awaited = Vec::new();
         for (index, item) in self.requests.items.iter().enumerate() {

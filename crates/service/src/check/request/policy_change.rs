@@ -1,4 +1,4 @@
-//! Resolves items again when the policy changes while they wait for the log.
+//! Resolves items again when the policy or a calendar window changes while they wait for the log.
 //!
 //! The log charges nothing for a command batch that was resolved under another policy. Its items
 //! are then resolved again from their stored values. Values are stored by position, so this works

@@ -126,6 +126,36 @@ async fn a_request_whose_outcome_never_comes_is_not_charged_again() {
     );
 }
 
+/// Regression: nothing resubmitted a stale batch once its caller had disconnected.
+#[tokio::test(start_paused = true)]
+async fn an_adjustment_outlasts_its_caller_and_a_stale_batch() {
+    let policy = POLICY.replace("bucket = '3/min'", "calendar = '9/day'");
+    let service = service_of(&policy);
+    let (log, decider) = (Log::decides_for(&service), decider(&service));
+    log.pause();
+    let mut batch = RequestBatch::new(&decider);
+    let loaded = Arc::clone(batch.loaded());
+    let handle = loaded.policy.find_handle("a", Some("all")).unwrap();
+    let mut values = vec![None; handle.slots().len()];
+    values[handle.slot("team").unwrap()] = Some(&b"t"[..]);
+    let part = RequestPart { request: Request { values: &values, costs: &[] }, limits: None };
+    batch.amend(handle, &part, None, Amend::Add(4), None);
+    check(&mut batch, b"other", Some(b"u"), Intent::Charge);
+    assert!(tokio::time::timeout(Duration::from_millis(1), batch.decide()).await.is_err());
+    drop(batch);
+
+    crate::tests::reload(&service, &policy.replace("9/day", "10/day"));
+    log.resume();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let mut batch = RequestBatch::new(&decider);
+    let index = check(&mut batch, b"t", Some(b"u"), Intent::Peek);
+    batch.decide().await;
+    let ItemOutcome::Decided { readings, .. } = batch.item(index).outcome() else { panic!() };
+    let mut remaining: Vec<u64> = readings.iter().map(|reading| reading.remaining()).collect();
+    remaining.sort_unstable();
+    assert_eq!(remaining, [2, 6], "both permits are free, and 4 of 10 units are used");
+}
+
 #[test]
 fn each_operation_has_its_outcome() {
     let service = service();
