@@ -249,13 +249,13 @@ fn ignore_others_reads_refunded_and_debt_only_from_an_export_or_on_request() {
 
     let shop =
         "limit,account,id,amount,refunded\nshop.credits,@,@1,5000,1200\nshop.credits,@,@2,1,\n";
-    assert_eq!(import("a", shop, ""), (5001, 1));
+    assert_eq!(import("a", &shop.replace("1200", "0.00"), ""), (5001, 1));
     assert_eq!(import("b", &shop.replace("1200", "false"), ""), (5001, 1));
     assert_eq!(import("c", shop, " --ignore refunded"), (5001, 0));
     assert_eq!(import("d", shop, " --column refunded=refunded"), (3801, 0));
     let object =
         r#"{"limit":"shop.credits","account":"@","id":"@","amount":7,"refunded":false,"debt":3}"#;
-    assert_eq!(import("e", object, ""), (7, 2));
+    assert_eq!(import("e", object, " --ignore debt"), (7, 1));
 
     let export = "api,limit,key,id,amount,used,expires,revoked,reason,refunded,debt,notes\n\
                   shop,credits,account=@,@,100,9,,,,95,6,checked\n";
@@ -264,6 +264,41 @@ fn ignore_others_reads_refunded_and_debt_only_from_an_export_or_on_request() {
     let in_debt = json_export.lines().find(|line| line.contains("debt")).unwrap();
     assert_eq!(import("g", &in_debt.replace("\"f\"", "\"@\""), ""), (-6, 0));
     assert_eq!(import("h", export, " --ignore reason"), (-6, 0));
+}
+
+/// Regression: the columns were dropped, so balances of 300 and -40 became 900 and 0.
+#[test]
+fn ignore_others_refuses_to_skip_a_refund_or_a_debt() {
+    let directory = Directory::new("credits-skipped-numbers");
+    let daemon = serve(&directory);
+    let zeros: String = (0..6000).map(|id| format!("shop.credits,c{id},z{id},5,0,,\n")).collect();
+    let csv = |cells: &str| {
+        format!(
+            "limit,account,id,amount, Refunded ,DEBT,note\n{zeros}shop.credits,a,o,900,{cells},\n"
+        )
+    };
+    let json =
+        |field| format!(r#"{{"limit":"shop.credits","account":"a","id":"o","amount":9,{field}}}"#);
+    for (rows, flags, line, column) in [
+        (csv("600,0"), "", 6002, "refunded"),
+        (csv(",\"1,200.50\""), " --dry-run", 6002, "debt"),
+        (json(r#""debt":40"#), "", 1, "debt"),
+        (json(r#""debt":4,"refunded":"0.5""#), " --ignore debt", 1, "refunded"),
+    ] {
+        let file = directory.write("f", &rows);
+        let refused = operate(&daemon, &format!("credits import {file} --ignore-others{flags}"));
+        let remedies = format!("--column {column}={column}; to skip it, add --ignore {column}");
+        assert!(refused.code == 2 && refused.stderr.contains(&remedies), "{refused:?}");
+        assert!(
+            refused.stderr.contains(&format!("f:{line}: --ignore-others would")),
+            "{refused:?}"
+        );
+    }
+    assert_eq!(operate(&daemon, "credits export -").assert_success().stdout.lines().count(), 1);
+
+    let file = directory.write("f", "limit,account,id,amount,debt\nshop.credits,,o,9,4\n");
+    operate(&daemon, &format!("credits import {file} --ignore-others --skip-incomplete"))
+        .assert_success();
 }
 
 /// Regression: a misspelt source field was dropped silently, because JSON lines have no header.

@@ -91,6 +91,22 @@ pub(super) fn check(cell: &str) -> Result<(), MangledCell> {
     if is_mangled { Err(MangledCell) } else { Ok(()) }
 }
 
+/// Whether `text` is a number other than zero in any format, such as `40`, `1,200.50`, `($40)` or
+/// `4e2`. A date is not a number.
+pub(super) fn is_nonzero_number(text: &str) -> bool {
+    let number = text.trim_matches(|c: char| c.is_whitespace() || "+-−()$€£¥₹'".contains(c));
+    let (mantissa, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
+    let is_separator = |c: char| c.is_whitespace() || ".,'’_".contains(c);
+    // Several dots separate thousands, or else the parts of a date.
+    let has_date_part = mantissa.matches('.').count() > 1
+        && mantissa.split('.').nth(1).is_some_and(|part| part.len() != 3);
+
+    mantissa.chars().all(|c| c.is_ascii_digit() || is_separator(c))
+        && mantissa.contains(|c| matches!(c, '1'..='9'))
+        && is_digits(exponent.trim_start_matches(['+', '-']))
+        && !has_date_part
+}
+
 /// Trims whitespace, byte order marks and zero-width spaces.
 pub(super) fn trim(cell: &str) -> &str {
     cell.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '\u{200b}'))
@@ -196,6 +212,17 @@ mod tests {
         }
         for cell in ["123e45", "10.0.0.0", "192.168.100.200", "1.5", "'1.23E+15", "007"] {
             assert_eq!(check(cell), Ok(()), "{cell}");
+        }
+    }
+
+    #[test]
+    fn a_nonzero_number_is_found_in_any_format() {
+        for text in "40|+40|-40|007|0.01|1,200.50|1.200.000|1 200|($40)|12,50 €|1.2E+3".split('|')
+        {
+            assert!(is_nonzero_number(text), "{text}");
+        }
+        for text in "|0|-0|0.00|$0,00|0E-8|-|no|NULL|re_123|2030-03-04|04.03.2030|1e".split('|') {
+            assert!(!is_nonzero_number(text), "{text}");
         }
     }
 

@@ -69,7 +69,8 @@ impl FromStr for ColumnMapping {
 pub(super) enum Column<'c> {
     Known(&'c str),
     Ignored,
-    /// An opt-in column that was not requested. Skipping it raises a warning.
+    /// An opt-in column that was not requested. Skipping it raises a warning, or an error if a cell
+    /// is a non-zero number.
     Skipped(&'c str),
     /// A column with no name, whose cells must be empty.
     Unnamed,

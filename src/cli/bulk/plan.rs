@@ -2,7 +2,7 @@
 //! change.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::admin::bodies::{BatchGrowth, Effect, RowOutcome};
 
@@ -10,7 +10,7 @@ use super::columns::{ColumnMapping, Columns};
 use super::debts::{AmbiguousDebt, Debts};
 use super::problems::{Problems, redact_error};
 use super::record_kind::{Record, RecordKind, Scope, digest};
-use super::rows::Rows;
+use super::rows::{Rows, SkippedCell};
 use super::server::{Batch, BatchClient, ROW_BYTES_MAX, ServerError, progress_bar};
 
 /// A contradiction between a row and an earlier row.
@@ -47,6 +47,13 @@ pub(super) struct Plan<'c> {
     growth: BatchGrowth,
     records: SeenRecords,
     tiers: SeenRecords,
+}
+
+/// Where `--ignore-others` skips an opt-in column.
+struct SkippedLines {
+    first: u64,
+    /// The first line on which the cell is a non-zero number.
+    number: Option<u64>,
 }
 
 /// The records seen so far, keyed by a digest of their id, for detecting duplicates and conflicts.
@@ -96,21 +103,24 @@ impl<'c> Plan<'c> {
         let mut batch = Batch::default();
         let mut waiting = Vec::new();
         let mut reported_ambiguities = BTreeSet::new();
-        let mut skipped = BTreeSet::new();
+        let mut skipped = BTreeMap::new();
         let bar = progress_bar("checking", text.len());
 
-        while let Some(row) = rows.next_row(&mut plan.problems) {
+        while let Some(mut row) = rows.next_row(&mut plan.problems) {
             let line = row.line;
             plan.columns.extend(row.cells.iter().map(|(name, _)| name));
-            for name in row.skipped.iter().filter(|name| skipped.insert(**name)) {
-                let warning = format!(
-                    "--ignore-others skips the column `{name}`. To import it, add --column \
-                     {name}={name}; to silence this warning, add --ignore {name}"
-                );
-                plan.warnings.add(line, warning);
+            let skipped_cells = std::mem::take(&mut row.skipped);
+            let parsed = K::parse_row(row, scope);
+            let is_row_skipped = parsed.as_ref().is_ok_and(Vec::is_empty);
+            for SkippedCell { column, is_nonzero_number } in skipped_cells {
+                let lines =
+                    skipped.entry(column).or_insert(SkippedLines { first: line, number: None });
+                if is_nonzero_number && !is_row_skipped {
+                    lines.number.get_or_insert(line);
+                }
             }
 
-            let records = match K::parse_row(row, scope) {
+            let records = match parsed {
                 Ok(records) => records,
                 Err(error) => {
                     plan.problems.add(line, error);
@@ -142,12 +152,33 @@ impl<'c> Plan<'c> {
         }
 
         plan.check_batch::<K>(server, &batch, &mut waiting)?;
+        plan.report_skipped_columns(skipped);
         plan.warn_of_absent_fields(columns);
         if let Some(line) = plan.debts.first_repeated_line {
             let warning = "`debt` is repeated in a customer's rows, and counts once per customer";
             plan.warnings.add(line, warning);
         }
         Ok(plan)
+    }
+
+    /// Rejects the file if skipping a column would change a balance, and warns otherwise.
+    fn report_skipped_columns(&mut self, skipped: BTreeMap<&str, SkippedLines>) {
+        for (name, lines) in skipped {
+            let to_import = format!("To import it, add --column {name}={name}");
+            if let Some(line) = lines.number {
+                let error = format!(
+                    "--ignore-others would skip the column `{name}`, but this row has a number in \
+                     it that may change the balance. {to_import}; to skip it, add --ignore {name}"
+                );
+                self.problems.add(line, error);
+            } else {
+                let warning = format!(
+                    "--ignore-others skips the column `{name}`. {to_import}; to silence this \
+                     warning, add --ignore {name}"
+                );
+                self.warnings.add(lines.first, warning);
+            }
+        }
     }
 
     /// Warns if no row has a field that `--column` names. JSON lines have no header that would

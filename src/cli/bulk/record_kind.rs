@@ -75,7 +75,8 @@ pub(in crate::cli) trait RecordKind {
     /// row uses.
     const OPTIONAL: &[&str];
     /// Columns whose names often mean something else in other systems' files. Except in an export,
-    /// `--ignore-others` skips them, and a policy attribute of the same name takes precedence.
+    /// `--ignore-others` skips them, or rejects the file if they have a non-zero number. A policy
+    /// attribute of the same name takes precedence.
     const AMBIGUOUS: &[&str] = &[];
 
     /// Converts a row to records. An empty result means that the row is skipped.

@@ -55,7 +55,18 @@ pub(in crate::cli) struct Row<'c> {
     /// The name and text of each column, including empty cells.
     pub(super) cells: Vec<(&'c str, String)>,
     /// The opt-in columns that were skipped.
-    pub(super) skipped: Vec<&'c str>,
+    pub(super) skipped: Vec<SkippedCell<'c>>,
+}
+
+pub(super) struct SkippedCell<'c> {
+    pub(super) column: &'c str,
+    pub(super) is_nonzero_number: bool,
+}
+
+impl<'c> SkippedCell<'c> {
+    fn new(column: &'c str, text: &str) -> Self {
+        Self { column, is_nonzero_number: cell::is_nonzero_number(&cell::read(text)) }
+    }
 }
 
 impl Row<'_> {
@@ -214,7 +225,8 @@ impl Columns {
                 Column::Known(name) => name,
                 Column::Ignored => continue,
                 Column::Skipped(name) => {
-                    row.skipped.push(name);
+                    let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+                    row.skipped.push(SkippedCell::new(name, &text));
                     continue;
                 }
                 Column::Unnamed => return Err(CellError::UnnamedField),
@@ -265,7 +277,7 @@ fn csv_row<'c>(record: CsvRecord, header: &[Column<'c>]) -> Result<Row<'c>, Cell
         let text = found.get(at).map_or("", String::as_str);
         match header.get(at).unwrap_or(&Column::Unnamed) {
             Column::Known(name) => row.cells.push((*name, csv_cell(name, text)?)),
-            Column::Skipped(name) => row.skipped.push(*name),
+            Column::Skipped(name) => row.skipped.push(SkippedCell::new(name, text)),
             Column::Unnamed if !cell::trim(text).is_empty() => {
                 return Err(CellError::UnnamedColumn(at + 1));
             }
