@@ -347,3 +347,28 @@ fn a_billing_systems_file_imports_as_it_is() {
         assert!(code == 2 && stderr.contains(expected_error), "{stderr}");
     }
 }
+
+#[test]
+fn imports_read_the_dates_of_spreadsheets_unless_they_are_ambiguous() {
+    let shop = Shop::start("dates");
+    let overrides = "limit,account,quota,until\nshop.plan,a,block,04.03.2096\n\
+                     shop.plan,b,block,3/25/2096 1:30 PM\n";
+    let warnings = shop.import("override", overrides, "").assert_success().stderr;
+    assert!(warnings.contains("f:3: this date and an earlier one"), "{warnings}");
+    let export = shop.run("override export").assert_success().stdout;
+    assert!(export.contains("2096-03-04T00:00:00Z") && export.contains("2096-03-25T13:30:00Z"));
+
+    shop.import("identity", "account,day,extra\na,4 March 2024,04/03/2024\n", "").assert_success();
+    let export = shop.run("identity export").assert_success().stdout;
+    assert!(export.contains("2024-03-04\n") && export.contains("04/03/2024\n"), "{export}");
+
+    for (kind, text) in [
+        ("override", &*overrides.replace("04.03.", "04/03/")),
+        ("identity", "account,day\nb,04/03/2024\nc,25/03/2024\n"),
+        ("credits", "limit,key,id,amount,expires\nshop.credits,*,o,5,04/03/2096\n"),
+    ] {
+        let refused = shop.import(kind, text, "");
+        let is_explained = refused.stderr.contains("the order of day and month is ambiguous");
+        assert!(refused.code == 2 && is_explained, "{refused:?}");
+    }
+}

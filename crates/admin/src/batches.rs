@@ -69,6 +69,18 @@ pub fn identity_attributes(api: &Handle) -> BTreeSet<String> {
     api.identities().chain(api.account_attributes()).map(str::to_owned).collect()
 }
 
+/// Returns the account attributes that anchor a calendar window in every API that has them.
+pub fn anchor_attributes(policy: &Policy) -> BTreeSet<String> {
+    let mut anchors = BTreeSet::new();
+    let mut others = BTreeSet::new();
+    for api in policy.handles().iter().filter(|handle| handle.class().is_none()) {
+        for name in api.account_attributes() {
+            if api.is_anchor(name) { &mut anchors } else { &mut others }.insert(name);
+        }
+    }
+    anchors.difference(&others).map(|name| (*name).to_owned()).collect()
+}
+
 /// Returns the attributes that the key of an override in `api` may name.
 pub fn key_attributes(api: &Handle) -> BTreeSet<String> {
     let names = api.limits().iter().flat_map(|limit| limit.keys.names());
@@ -146,6 +158,7 @@ async fn run_batch<T: DeserializeOwned + 'static>(
             .flat_map(Handle::account_attributes)
             .map(str::to_owned)
             .collect(),
+        anchor_attributes: anchor_attributes(&loaded.policy),
     };
     run_blocking(move || respond_json(&report)).await
 }

@@ -11,19 +11,14 @@ use std::borrow::Cow;
 use crate::policy::is_placeholder;
 use crate::policy::printable;
 
+use super::dates::months_named;
+
 /// Characters that start a formula, including their full-width forms.
 const FORMULA_PREFIXES: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
 
 /// What spreadsheets save in place of a failed formula.
 const FORMULA_ERRORS: [&str; 8] =
     ["#N/A", "#REF!", "#NAME?", "#VALUE!", "#DIV/0!", "#NUM!", "#NULL!", "#ERROR!"];
-
-/// Month names in English, German, French and Spanish. Spreadsheets recognize the names of their
-/// locale, and abbreviations of them.
-const MONTHS: &str = "january february march april may june july august september october november december \
-    januar februar märz mrz mai juni juli oktober dezember \
-    janvier février mars avril juin juillet août septembre octobre novembre décembre \
-    enero febrero marzo abril mayo junio julio agosto septiembre octubre noviembre diciembre";
 
 const REPLACEMENT_CHAR: char = char::REPLACEMENT_CHARACTER;
 
@@ -141,9 +136,7 @@ fn is_textual_date(text: &str) -> bool {
 
 fn is_date_word(word: &str) -> bool {
     let word = word.to_lowercase();
-    let is_month =
-        word.chars().count() >= 3 && MONTHS.split(' ').any(|month| month.starts_with(&word));
-    is_month || ["am", "pm", "st", "nd", "rd", "th"].contains(&&*word)
+    months_named(&word).next().is_some() || ["am", "pm", "st", "nd", "rd", "th"].contains(&&*word)
 }
 
 /// Whether `text` has a form such as `1.23E+15`, `42.0` or `1,234`.

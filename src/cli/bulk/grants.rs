@@ -45,14 +45,13 @@ impl RecordKind for Grants {
         };
 
         let (api, limit) = api_and_limit(row.take("api"), row.take("limit"), scope)?;
-        let ExpiryCell { time: expires, ambiguity } = ExpiryCell::parse(row.take("expires"));
         let mut grant = CreditRow {
             api: Some(api),
             limit: Some(limit),
             key: None,
             id: Some(row.take("id").ok_or(RecordError::Missing("id"))?),
             amount: take_number(&mut row, "amount")?,
-            expires,
+            expires: row.take("expires"),
             reason: row.take("reason"),
             used: take_number(&mut row, "used")?.filter(|used| *used > 0),
             revoked: is_revoked(&mut row)?.then_some(true),
@@ -81,6 +80,14 @@ impl RecordKind for Grants {
             return Err(RecordError::CustomerWithoutAmount);
         }
 
+        let ExpiryCell { time, ambiguity, date_order } =
+            match ExpiryCell::parse(grant.expires.as_deref()) {
+                Ok(cell) => cell,
+                // A row that only revokes an id does not use its expiry.
+                Err(_) if grant.amount.is_none() => ExpiryCell::verbatim(grant.expires),
+                Err(error) => return Err(RecordError::Date("expires".to_owned(), error)),
+            };
+        grant.expires = time;
         let expires_at = grant.expires.as_deref().and_then(parse_time).map(|at| at.as_nanos());
         let content_digest = digest((
             json(&grant.key),
@@ -92,7 +99,14 @@ impl RecordKind for Grants {
             grant.debt,
         ));
         let debt = row_debt(&grant);
-        Ok(vec![Record { json: json(&grant), content_digest, tier_digest: None, debt, ambiguity }])
+        Ok(vec![Record {
+            json: json(&grant),
+            content_digest,
+            tier_digest: None,
+            debt,
+            ambiguity,
+            date_order,
+        }])
     }
 
     fn export(

@@ -8,6 +8,7 @@ use serde_json::Value;
 use crate::admin::bodies::{ACCOUNT_ATTRIBUTES, IdentityList, IdentityReport, IdentityRow};
 use crate::policy::ACCOUNT;
 
+use super::dates::{DateOrder, SpreadsheetDate};
 use super::record_kind::{
     Record, RecordError, RecordKind, Scope, Surplus, SurplusError, digest, json,
 };
@@ -55,7 +56,7 @@ impl RecordKind for Identities {
         } else if rows.is_empty() && has_tier {
             rows.push(common);
         }
-        Ok(rows.into_iter().map(|row| to_record(row, scope)).collect())
+        rows.into_iter().map(|row| to_record(row, scope)).collect()
     }
 
     fn export(
@@ -168,7 +169,22 @@ fn missing_identity<'c>(row: &Row<'c>, scope: &Scope) -> Option<&'c str> {
     identities.all(|(_, value)| value.is_empty()).then_some(*first_name)
 }
 
-fn to_record(row: IdentityRow, scope: &Scope) -> Record {
+/// Rewrites an anchor that is a date as `YYYY-MM-DD`. A date with a time of day is left for the
+/// server to reject, because its day depends on the time zone.
+fn convert_anchor(row: &mut IdentityRow, scope: &Scope) -> Result<Option<DateOrder>, RecordError> {
+    let anchor = row.attribute.as_ref().filter(|name| scope.anchor_attributes.contains(*name));
+    let Some((name, value)) = anchor.zip(row.value.as_mut()) else { return Ok(None) };
+    match SpreadsheetDate::parse(value).map_err(|error| RecordError::Date(name.clone(), error))? {
+        Some(SpreadsheetDate { date, time: None, order }) => {
+            *value = date;
+            Ok(order)
+        }
+        _ => Ok(None),
+    }
+}
+
+fn to_record(mut row: IdentityRow, scope: &Scope) -> Result<Record, RecordError> {
+    let date_order = convert_anchor(&mut row, scope)?;
     let is_account_attribute =
         row.attribute.as_ref().is_some_and(|name| scope.account_attributes.contains(name));
     let account_value = row.value.as_deref().filter(|_| is_account_attribute);
@@ -176,7 +192,8 @@ fn to_record(row: IdentityRow, scope: &Scope) -> Record {
     let content_digest = digest((&row.account, &row.key_tier, account_value));
     let ambiguity = matches!(account_value, Some("t" | "f")).then_some(Ambiguity::ShortBoolean);
     let json = json(&row);
-    Record { json, content_digest, tier_digest: row.tier.map(digest), debt: None, ambiguity }
+    let tier_digest = row.tier.map(digest);
+    Ok(Record { json, content_digest, tier_digest, debt: None, ambiguity, date_order })
 }
 
 /// Returns the batch row that removes an identity or an account attribute.

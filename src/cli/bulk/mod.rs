@@ -12,7 +12,7 @@
 //! | Modules | Purpose |
 //! | --- | --- |
 //! | `encoding`, `csv`, `cell`, `key`, `columns`, `rows` | Parse bytes into rows of named cells |
-//! | `values`, `identities`, `overrides`, `grants` | Convert between rows and records |
+//! | `dates`, `values`, `identities`, `overrides`, `grants` | Convert between rows and records |
 //! | `debts` | Counts each customer's debt once |
 //! | `server` | Sends batches and fetches pages |
 //! | `plan`, `import`, `export` | Implement the commands |
@@ -25,6 +25,8 @@ mod csv;
 mod cell;
 
 mod key;
+
+mod dates;
 
 mod values;
 

@@ -17,6 +17,7 @@ use super::import::read_text;
 use super::problems::Problems;
 use super::record_kind::{RecordError, RecordKind, Scope};
 use super::rows::Rows;
+use super::values::FileAmbiguities;
 use super::{Identities, Overrides};
 
 #[derive(Debug, thiserror::Error)]
@@ -60,7 +61,7 @@ fn read_records<K: RecordKind, R: DeserializeOwned>(
     let mut rows = Rows::new(&text, &columns);
     let mut problems = Problems::default();
     let mut foreign = 0;
-    let mut reported_ambiguities = BTreeSet::new();
+    let mut ambiguities = FileAmbiguities::default();
     while let Some(row) = rows.next_row(&mut problems) {
         let line = row.line;
         let records = K::parse_row(row, scope).unwrap_or_else(|error| {
@@ -71,8 +72,8 @@ fn read_records<K: RecordKind, R: DeserializeOwned>(
             Vec::new()
         });
 
-        for ambiguity in records.iter().filter_map(|record| record.ambiguity) {
-            if reported_ambiguities.insert(ambiguity) {
+        for record in &records {
+            for ambiguity in ambiguities.insert(record.ambiguity, record.date_order) {
                 warn(&format!("{}:{line}: {ambiguity}", policy::printable(&name)));
             }
         }
@@ -94,6 +95,7 @@ fn scope(policy: &Policy, attributes: fn(&Handle) -> BTreeSet<String>) -> Scope 
         api: None,
         attributes: apis.clone().map(|api| (api.api().to_owned(), attributes(api))).collect(),
         account_attributes: apis.flat_map(Handle::account_attributes).map(str::to_owned).collect(),
+        anchor_attributes: batches::anchor_attributes(policy),
         skips_incomplete: false,
         seed_fingerprint: batches::seed_fingerprint(policy),
         author: String::new(),

@@ -61,7 +61,8 @@ impl RecordKind for Overrides {
             text.truncate(hash.len());
         }
 
-        let ExpiryCell { time: until, ambiguity } = ExpiryCell::parse(until);
+        let ExpiryCell { time: until, ambiguity, date_order } = ExpiryCell::parse(until.as_deref())
+            .map_err(|error| RecordError::Date("until".to_owned(), error))?;
         let ends_at = until.as_deref().and_then(parse_time).map(|at| at.as_nanos());
         let content_digest = digest((&quota, &mode, ends_at, &reason));
 
@@ -84,6 +85,7 @@ impl RecordKind for Overrides {
             tier_digest: None,
             debt: None,
             ambiguity,
+            date_order,
         }])
     }
 

@@ -12,6 +12,7 @@ use super::problems::{Problems, redact_error};
 use super::record_kind::{Record, RecordKind, Scope, digest};
 use super::rows::{Rows, SkippedCell};
 use super::server::{Batch, BatchClient, ROW_BYTES_MAX, ServerError, progress_bar};
+use super::values::FileAmbiguities;
 
 /// A contradiction between a row and an earlier row.
 #[derive(Debug, thiserror::Error)]
@@ -102,7 +103,7 @@ impl<'c> Plan<'c> {
         let mut rows = Rows::new(text, columns);
         let mut batch = Batch::default();
         let mut waiting = Vec::new();
-        let mut reported_ambiguities = BTreeSet::new();
+        let mut ambiguities = FileAmbiguities::default();
         let mut skipped = BTreeMap::new();
         let bar = progress_bar("checking", text.len());
 
@@ -136,9 +137,7 @@ impl<'c> Plan<'c> {
                     plan.problems.add(line, format!("the row has more than {ROW_BYTES_MAX} bytes"));
                     continue;
                 }
-                if let Some(ambiguity) = record.ambiguity
-                    && reported_ambiguities.insert(ambiguity)
-                {
+                for ambiguity in ambiguities.insert(record.ambiguity, record.date_order) {
                     plan.warnings.add(line, ambiguity);
                 }
 

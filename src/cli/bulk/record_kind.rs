@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::admin::bodies::BatchReport;
 use crate::policy::did_you_mean;
 
+use super::dates::{DateError, DateOrder};
 use super::rows::Row;
 use super::server::{Batch, BatchClient, ServerError};
 use super::values::Ambiguity;
@@ -48,6 +49,8 @@ pub(in crate::cli) enum RecordError {
     Number(&'static str),
     #[error("`revoked` must be yes, no or empty; true, false, t, f, 1 and 0 work too")]
     Revoked,
+    #[error("`{0}`: {1}; write the date as YYYY-MM-DD, such as 2030-03-04")]
+    Date(String, DateError),
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -111,6 +114,7 @@ pub(in crate::cli) struct Record {
     /// Set if the row is a grant.
     pub(super) debt: Option<RowDebt>,
     pub(super) ambiguity: Option<Ambiguity>,
+    pub(super) date_order: Option<DateOrder>,
 }
 
 /// What a grant's row says about its customer's debt.
@@ -133,6 +137,8 @@ pub(in crate::cli) struct Scope {
     pub(super) attributes: BTreeMap<String, BTreeSet<String>>,
     /// The attributes that belong to accounts.
     pub(super) account_attributes: BTreeSet<String>,
+    /// The account attributes that anchor a calendar window.
+    pub(super) anchor_attributes: BTreeSet<String>,
     /// Whether a row without an account, identity or key is skipped instead of rejected.
     pub(super) skips_incomplete: bool,
     /// Identifies the cluster's hash seed.
@@ -163,7 +169,7 @@ impl Scope {
         api: Option<&str>,
         author: &str,
     ) -> Result<Self, ServerError> {
-        let BatchReport { attributes, account_attributes, origin: seed_fingerprint, .. } =
+        let BatchReport { attributes, account_attributes, anchor_attributes, origin, .. } =
             server.dry_run(&Batch::default())?;
         if let Some(api) = api.filter(|api| !attributes.contains_key(*api)) {
             let apis: Vec<&str> = attributes.keys().map(String::as_str).collect();
@@ -175,8 +181,9 @@ impl Scope {
             api: api.map(str::to_owned),
             attributes,
             account_attributes,
+            anchor_attributes,
             skips_incomplete: false,
-            seed_fingerprint,
+            seed_fingerprint: origin,
             author: author.to_owned(),
         })
     }

@@ -67,6 +67,9 @@ pub struct BatchReport {
     /// The members of `attributes` that describe an account instead of identifying one.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub account_attributes: BTreeSet<String>,
+    /// The members of `account_attributes` that anchor a calendar window, and so may be dates.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub anchor_attributes: BTreeSet<String>,
     /// The fingerprint of the server's hash seed.
     pub origin: String,
     /// See [`crate::bodies::Confirmation`].

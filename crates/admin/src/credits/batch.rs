@@ -85,6 +85,7 @@ fn dry_run_rows(
         no_room: None,
         attributes: Default::default(),
         account_attributes: Default::default(),
+        anchor_attributes: Default::default(),
         origin: seed_fingerprint(&loaded.policy),
         unconfirmed: Vec::new(),
     };

@@ -188,6 +188,13 @@ impl Handle {
         attributes.map(|attribute| &*self.slots[usize::from(attribute.slot)].name)
     }
 
+    /// Returns whether a calendar window reads its anchor from `attribute`.
+    pub fn is_anchor(&self, attribute: &str) -> bool {
+        let Some(slot) = self.slot(attribute) else { return false };
+        let mut windows = self.limits.iter().filter_map(|limit| limit.capacity.calendar.as_ref());
+        windows.any(|window| window.anchor.slot() == Some(slot as u16))
+    }
+
     pub(crate) fn is_account_attribute(&self, slot: u16) -> bool {
         self.account.iter().flat_map(|slots| &slots.attributes).any(|known| known.slot == slot)
     }
