@@ -12,7 +12,7 @@ use crate::header::{Flags, Op};
 /// The maximum length of the idempotency key in a [`Trailer`].
 pub const REQUEST_ID_BYTES_MAX: usize = 255;
 
-/// The trailer of a `CHECK`, `RESERVE`, `REPORT` or `ADJUST` request.
+/// The trailer of a `CHECK`, `PEEK`, `RESERVE`, `REPORT` or `ADJUST` request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Trailer<'a> {
     /// An idempotency key of the caller's choice, which needs no session. Empty for none.
@@ -25,7 +25,7 @@ impl<'a> Trailer<'a> {
     /// Returns `true` if the request has [`Flags::TRAILER`] and its op supports a trailer.
     pub fn is_in(message: &Message<'_>) -> bool {
         message.flags.contains(Flags::TRAILER)
-            && [Op::CHECK, Op::RESERVE, Op::REPORT, Op::ADJUST].contains(&message.op)
+            && [Op::CHECK, Op::PEEK, Op::RESERVE, Op::REPORT, Op::ADJUST].contains(&message.op)
     }
 
     /// Removes the trailer and its flag from `message`, which can then be decoded as usual. Call
@@ -63,8 +63,8 @@ impl<'a> Trailer<'a> {
 /// The trailer of the response to a request that had a [`Trailer`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AnswerTrailer<'a> {
-    /// A JSON object with the fields `repeated` (an idempotent replay) and `changes`, as in the
-    /// HTTP API.
+    /// A JSON object with the fields that section 5.18 of `SPEC.md` lists, such as `repeated` (an
+    /// idempotent replay) and `changes`.
     pub json: &'a [u8],
 }
 

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
-use tollkeeper_protocol::client::{Answer, ClientError};
+use tollkeeper_protocol::client::{Answer, CheckArgs, ClientError};
 use tollkeeper_protocol::request::Intent;
 
 use crate::frontends::http::report::CheckReport;
@@ -21,7 +21,7 @@ use super::text::{self, CheckTally};
 use super::{EXIT_FAILED, print_lines};
 
 use ordered_futures::OrderedFutures;
-use report::{report, undecided_report};
+use report::{DecisionTrailer, report, undecided_report};
 
 const EXIT_DENIED: u8 = 1;
 
@@ -107,12 +107,17 @@ impl CheckSender {
         if can_wait { Self { args: self.args.can_wait(), ..self } } else { self }
     }
 
-    async fn check_once(&self, intent: Intent) -> Result<ExitCode, CommandError> {
-        let outcome = match intent {
-            Intent::Charge => self.client.check(&self.handle, &self.args).await,
-            Intent::Peek => self.client.peek(&self.handle, &self.args).await,
+    async fn decide(&self, intent: Intent) -> Result<CheckReport, CommandError> {
+        let send = async |args: &CheckArgs| match intent {
+            Intent::Charge => self.client.check(&self.handle, args).await,
+            Intent::Peek => self.client.peek(&self.handle, args).await,
         };
-        let report = self.report(outcome)?;
+        let (outcome, trailer) = self.send_for_trailer(&self.args, send).await;
+        self.report(outcome, trailer)
+    }
+
+    async fn check_once(&self, intent: Intent) -> Result<ExitCode, CommandError> {
+        let report = self.decide(intent).await?;
         let line = if self.json { as_json(&report) } else { text::decision_line(&report) };
         Ok(print_decision(&report, &line))
     }
@@ -130,12 +135,12 @@ impl CheckSender {
         let mut left = count;
         let ended = loop {
             while left > 0 && in_flight.len() < IN_FLIGHT_MAX {
-                in_flight.push(self.client.check(&self.handle, &self.args));
+                in_flight.push(self.decide(Intent::Charge));
                 left -= 1;
             }
 
             let Some(outcome) = in_flight.next().await else { break Ok(()) };
-            let report = match self.report(outcome) {
+            let report = match outcome {
                 Ok(report) => report,
                 Err(error) => break Err(error),
             };
@@ -169,13 +174,11 @@ impl CheckSender {
     pub(super) fn report(
         &self,
         outcome: Result<Answer, ClientError>,
+        trailer: DecisionTrailer,
     ) -> Result<CheckReport, CommandError> {
         let description = self.handle.description();
         match outcome {
-            Ok(answer) => Ok(CheckReport {
-                repeated: self.take_effects().repeated,
-                ..report(&answer, &description)
-            }),
+            Ok(answer) => Ok(report(&answer, trailer, &description)),
             Err(ClientError::Refused(error)) if error.code.is_unavailable() => {
                 Ok(undecided_report(&error, &description))
             }

@@ -5,10 +5,9 @@ use std::process::ExitCode;
 
 use clap::Args;
 use serde_json::json;
-use tollkeeper_protocol::client::{ClientError, Description};
+use tollkeeper_protocol::client::Description;
 use tollkeeper_protocol::limits::COST_MAX;
 use tollkeeper_protocol::response::SetAnswer;
-use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::trailer::Trailer;
 
 use crate::frontends::effects::{AmendResponse, LimitChange, SkippedLimitReport, TotalChange};
@@ -16,7 +15,7 @@ use crate::policy::{parse_time, version_text};
 
 use super::argument_error::ArgumentError;
 use super::connection::{CommandError, block_on};
-use super::request::{CheckSender, Costs, IdempotencyKeyArg, RequestArgs};
+use super::request::{CheckSender, Costs, IdempotencyKeyArg, RequestArgs, can_omit_trailer};
 use super::{succeed, text};
 
 /// Report a completed request, for limits that charge after the response
@@ -121,13 +120,6 @@ fn parse_units(text: &str) -> Result<i64, ArgumentError> {
 /// Parses a time to nanoseconds since the Unix epoch.
 fn parse_wall_nanos(text: &str) -> Result<u64, ArgumentError> {
     parse_time(text).map(|time| time.as_nanos().max(1)).ok_or(ArgumentError::Time)
-}
-
-/// Whether an older server, such as 0.3.0, rejected a trailer that only requests details of the
-/// outcome.
-fn can_omit_trailer(error: &ClientError, trailer: Trailer<'_>) -> bool {
-    matches!(error, ClientError::Refused(error) if error.code == Code::UnsupportedFlag)
-        && trailer == Trailer::default()
 }
 
 impl ReportArgs {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
-use tollkeeper_protocol::client::{Receipt, Reservation};
+use tollkeeper_protocol::client::{CheckArgs, Receipt, Reservation};
 use tollkeeper_protocol::reservation::{Step, Total, Usage};
 use tollkeeper_protocol::{ReservationId, ReservationState};
 
@@ -135,14 +135,17 @@ impl Reserve {
                 args = args.lease(Duration::from_nanos(nanos));
             }
 
-            let outcome = prepared.client.reserve(&prepared.handle, &args).await;
+            let send =
+                async |args: &CheckArgs| prepared.client.reserve(&prepared.handle, args).await;
+            let (outcome, trailer) = prepared.send_for_trailer(&args, send).await;
             let mut receipt = None;
-            let report = prepared.report(outcome.map(|(mut answer, guard)| {
+            let outcome = outcome.map(|(mut answer, guard)| {
                 // The reservation must outlive this process.
                 let _ = guard.map(Reservation::detach);
                 receipt = answer.receipt.take();
                 answer
-            }))?;
+            });
+            let report = prepared.report(outcome, trailer)?;
 
             let mut lines = text::decision_line(&report);
             if prepared.json {

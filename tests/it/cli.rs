@@ -283,3 +283,46 @@ fn bench_at_a_rate_accounts_for_every_check_that_is_due() {
     let text = daemon.client_command(&absurd).assert_success().stdout;
     assert!(text.contains("was NOT reached") && text.contains("never sent"), "{text}");
 }
+
+/// Regression: `--json` lacked `paid_by`, `paid` and the limits on standby.
+#[test]
+fn the_json_of_a_decision_describes_fallback_chains_as_the_http_api_does() {
+    tollkeeper_testkit::avoid_midnight();
+    let directory = Directory::new("cli-chains");
+    let policy = "schema = 1\n[api.shop.limit]\n\
+        a = { per = ['user'], calendar = '3/year', otherwise = 'b', split = true }\n\
+        b = { per = ['user'], calendar = '3/year' }\n\
+        c = { per = ['user'], level = 2, otherwise = 'd' }\n\
+        d = { per = ['user'], level = 9 }\n";
+    let daemon = Daemon::start_with(&["--policy", &directory.write("policy.toml", policy)]);
+    let by_http = |user: &str| {
+        let body = serde_json::json!({
+            "api": "shop", "method": "GET", "path": "/", "attributes": { "user": user }, "cost": 2,
+        });
+        tollkeeper_testkit::http::post(daemon.admin, "/v1/check", &body.to_string()).json()
+    };
+    let by_command = |words: &str| {
+        let words: Vec<_> = words.split(' ').chain(["--cost", "2", "--json"]).collect();
+        daemon.client_command(&words).json()
+    };
+    let chains = |report: &serde_json::Value| {
+        let mut limits = report["limits"].as_array().unwrap().clone();
+        limits.sort_by_key(|limit| limit["name"].to_string());
+        for limit in &mut limits {
+            limit.as_object_mut().unwrap().retain(|field, _| !field.ends_with("_ns"));
+        }
+        [report["paid_by"].clone(), limits.into()]
+    };
+
+    let expected = [(); 4].map(|()| chains(&by_http("h")));
+    assert_eq!(expected[1][0], serde_json::json!(["b", "d"]));
+    assert_eq!([&expected[1][1][0]["paid"], &expected[1][1][1]["paid"]], [1, 1]);
+    assert_eq!(expected[1][1][2]["standby"], true);
+
+    let series = by_command("check shop / user=s --count 4");
+    assert_eq!(series.iter().map(chains).collect::<Vec<_>>(), expected);
+    assert_eq!(chains(&by_command("check shop / user=c")[0]), expected[0]);
+    assert_eq!(by_command("peek shop / user=c")[0]["paid_by"], expected[1][0]);
+    assert_eq!(chains(&by_command("check shop / user=c --request-id r")[0]), expected[1]);
+    assert_eq!(by_command("reserve shop / user=r")[0]["paid_by"], expected[0][0]);
+}

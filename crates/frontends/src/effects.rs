@@ -6,7 +6,9 @@ use tollkeeper_engine::billing::adjustment::LimitAdjustment;
 use tollkeeper_engine::billing::totals::{TotalsPosting, from_epoch_secs};
 use tollkeeper_engine::kinds::finite;
 use tollkeeper_policy::{Handle, Limit, SkippedLimit, format_time};
-use tollkeeper_service::Requests;
+use tollkeeper_service::{ItemOutcome, Requests};
+
+use crate::limit_report::LimitReport;
 
 /// What a request did, beyond its decision.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -23,6 +25,20 @@ pub struct Effects {
     pub charged: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<SkippedLimitReport>,
+}
+
+/// The JSON trailer of a response in the binary protocol.
+#[derive(Serialize)]
+pub(crate) struct TrailerFields<'a> {
+    #[serde(flatten)]
+    effects: Effects,
+    /// The limit that paid in each fallback chain.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    paid_by: Vec<&'a str>,
+    /// The limits that are on standby, or that paid in a split chain. The response's numbers show
+    /// neither.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    links: Vec<LimitReport>,
 }
 
 /// A limit that skipped a report because an attribute was missing or invalid.
@@ -86,6 +102,23 @@ impl Effects {
                 .filter_map(|limit| SkippedLimitReport::new(handle, *limit))
                 .collect(),
         }
+    }
+}
+
+impl<'a> TrailerFields<'a> {
+    /// Collects the fields for the request at `index`, which must have its outcome.
+    pub(crate) fn for_request(requests: &'a Requests, handle: &'a Handle, index: usize) -> Self {
+        let effects = Effects::for_request(requests, handle, index);
+        let ItemOutcome::Decided { decision, readings, limits } = requests.item(index).outcome()
+        else {
+            return Self { effects, paid_by: Vec::new(), links: Vec::new() };
+        };
+
+        let mut links =
+            LimitReport::for_decision(handle, limits, readings, decision, effects.repeated);
+        links.retain(|link| link.standby || link.paid.is_some());
+        let paid_by = handle.limits().payers(limits, decision, readings).collect();
+        Self { effects, paid_by, links }
     }
 }
 

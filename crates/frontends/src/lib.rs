@@ -77,6 +77,8 @@ mod caller_limits;
 
 pub mod effects;
 
+mod limit_report;
+
 mod reporter;
 
 mod detected_protocol;

@@ -179,7 +179,7 @@ impl CheckArgs {
         self
     }
 
-    /// Attaches a trailer to a check, reservation, report or adjustment. Batches do not send
+    /// Attaches a trailer to a check, peek, reservation, report or adjustment. Batches do not send
     /// trailers.
     #[must_use]
     pub fn trailers(mut self, trailers: &Arc<Trailers>) -> Self {

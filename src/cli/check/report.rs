@@ -1,6 +1,7 @@
 //! Converts binary protocol responses to the report that the HTTP frontend returns, so that both
 //! have the same JSON.
 
+use serde::Deserialize;
 use tollkeeper_protocol::client::{Answer, Description, ServerError};
 use tollkeeper_protocol::response::{LimitNumbers, NO_TIME};
 use tollkeeper_protocol::status::{Decision, Retry};
@@ -10,11 +11,50 @@ use crate::engine::kinds::finite;
 use crate::frontends::http::report::{Binding, CheckReport, ErrorReport, LimitReport};
 use crate::policy::{ACCOUNT, version_text};
 
-pub(super) fn report(answer: &Answer, description: &Description) -> CheckReport {
+/// The fields of a decision's trailer.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(in crate::cli) struct DecisionTrailer {
+    repeated: bool,
+    paid_by: Vec<String>,
+    links: Vec<ChainLink>,
+}
+
+/// A limit that is on standby, or that paid in a split chain.
+#[derive(Deserialize)]
+struct ChainLink {
+    name: String,
+    window: Option<String>,
+    limit: Option<u64>,
+    remaining: Option<u64>,
+    retry: String,
+    retry_after_ns: Option<u64>,
+    next_ns: Option<u64>,
+    full_ns: Option<u64>,
+    #[serde(default)]
+    standby: bool,
+    paid: Option<u64>,
+}
+
+pub(super) fn report(
+    answer: &Answer,
+    trailer: DecisionTrailer,
+    description: &Description,
+) -> CheckReport {
     let limit_at = |index: u16| description.limits.get(usize::from(index));
     let numbers = answer.numbers.iter().flat_map(|numbers| &numbers.limits);
     let mut limits: Vec<LimitReport> =
         numbers.filter_map(|numbers| limit_report(numbers, description)).collect();
+    for link in trailer.links {
+        match limits.iter_mut().find(|limit| link.is_named(&limit.name, limit.window.as_deref())) {
+            Some(limit) => {
+                limit.standby = link.standby;
+                limit.paid = link.paid;
+            }
+            // The response's numbers omit most limits on standby.
+            None => limits.extend(link.into_report(description)),
+        }
+    }
     limits.cold_sort_by(|a, b| (&a.name, &a.window).cmp(&(&b.name, &b.window)));
 
     let rendered = answer.rendered.as_ref();
@@ -45,8 +85,34 @@ pub(super) fn report(answer: &Answer, description: &Description) -> CheckReport 
         local: answer.provenance.is_local(),
         permit_expires_after_ms: answer.permit.map(|permit| permit.expires_nanos / 1_000_000),
         delay_ms: Some(answer.delay().as_nanos().div_ceil(1_000_000) as u64).filter(|ms| *ms > 0),
-        paid_by: Vec::new(),
-        repeated: false,
+        paid_by: trailer.paid_by,
+        repeated: trailer.repeated,
+    }
+}
+
+impl ChainLink {
+    fn is_named(&self, name: &str, window: Option<&str>) -> bool {
+        self.name == name && self.window.as_deref().unwrap_or("") == window.unwrap_or("")
+    }
+
+    fn into_report(self, description: &Description) -> Option<LimitReport> {
+        let mut limits = description.limits.iter();
+        let limit = limits.find(|limit| self.is_named(&limit.name, Some(&limit.window)))?;
+        let mut keywords = ["now", "after", "never", "on_others"].into_iter();
+        Some(LimitReport {
+            name: self.name,
+            window: self.window,
+            kind: limit.kind.name(),
+            limit: self.limit,
+            remaining: self.remaining,
+            retry: keywords.find(|keyword| *keyword == self.retry)?,
+            retry_after_ns: self.retry_after_ns,
+            next_ns: self.next_ns,
+            full_ns: self.full_ns,
+            mode: limit.mode.name(),
+            standby: self.standby,
+            paid: self.paid,
+        })
     }
 }
 

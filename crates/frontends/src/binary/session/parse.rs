@@ -94,6 +94,7 @@ impl Session {
         }
 
         if !request_id.is_empty()
+            && message.op != Op::PEEK
             && let Some(handle) = queue.requests.item(at).handle(context.view.loaded)
             && let idempotency_key = self.client.cached_access().idempotency_key(request_id)
             && let Err(check) = context.decider.service.idempotency().set_key(

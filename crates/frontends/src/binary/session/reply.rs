@@ -22,7 +22,7 @@ use tollkeeper_protocol::{Envelope, Op, ReservationId};
 use tollkeeper_service::{CheckError, DirectChecks, ItemOutcome, ItemView, LogPosition, Requests};
 
 use crate::binary::convert;
-use crate::effects::Effects;
+use crate::effects::TrailerFields;
 
 use super::error::{RequestError, encode_error};
 use super::plain_check::PlainCheck;
@@ -453,13 +453,13 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
         }
     }
 
-    /// Adds the request's [`Effects`] as JSON to the response that begins at `start`, unless the
+    /// Adds the request's [`TrailerFields`] as JSON to the response that begins at `start`, unless the
     /// request failed.
     #[cold]
     fn append_trailer(&self, requests: &Requests, at: usize, start: usize, out: &mut Vec<u8>) {
         if let ItemOutcome::Decided { .. } | ItemOutcome::Amended(..) = requests.item(at).outcome()
             && let Some(handle) = requests.item(at).handle(self.view.loaded)
-            && let Ok(json) = serde_json::to_vec(&Effects::for_request(requests, handle, at))
+            && let Ok(json) = serde_json::to_vec(&TrailerFields::for_request(requests, handle, at))
         {
             AnswerTrailer { json: &json }.append(start, out);
         }
