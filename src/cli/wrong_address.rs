@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
 use std::os::unix::net::UnixStream;
 use std::process::ExitCode;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use tollkeeper_protocol::client::socket_path;
@@ -104,7 +105,11 @@ pub(super) fn suggest_address(text: &str, default_port: u16) -> Option<String> {
 /// Probes `server` with a Redis `PING`.
 fn speaks_redis(server: &str) -> io::Result<bool> {
     if let Some(path) = socket_path(server)? {
-        let stream = UnixStream::connect(path)?;
+        // Connecting blocks for as long as the backlog of a stalled server is full.
+        let (sender, connected) = mpsc::channel();
+        let path = path.to_owned();
+        std::thread::Builder::new().spawn(move || sender.send(UnixStream::connect(path)))?;
+        let stream = connected.recv_timeout(PROBE_TIMEOUT).map_err(io::Error::other)??;
         stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
         return responds_to_ping(stream);
     }

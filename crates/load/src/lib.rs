@@ -53,7 +53,8 @@ const LATENCY_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// The histogram's precision in significant decimal digits.
 const LATENCY_DIGITS: u8 = 3;
 
-/// How long to wait for a handshake, or for the next response once the schedule has ended.
+/// How long to wait for a connection or a handshake, or for the next response once the run's time
+/// or schedule has ended.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
@@ -177,8 +178,7 @@ impl LoadProgress {
 ///
 /// # Errors
 ///
-/// Fails if a connection fails, a server does not know the target, or an open loop stops receiving
-/// responses.
+/// Fails if a connection fails, a server does not know the target, or responses stop arriving.
 pub fn run(load: &LoadPlan, progress: &Arc<LoadProgress>) -> io::Result<LoadReport> {
     run_with(load, progress, async |stream| BinaryProtocol::prepare(stream, load).await)
 }
@@ -200,7 +200,7 @@ pub fn run_with<P: LoadProtocol + 'static>(
         let mut timer = PreciseTimer::new()?;
         let mut connections = Vec::new();
         for (seed, server) in (0..load.connections as u64).zip(load.servers.iter().cycle()) {
-            let mut stream = connect(server, load.tls.as_ref()).await?;
+            let mut stream = timeout(IDLE_TIME_MAX, connect(server, load.tls.as_ref())).await??;
             let protocol = timeout(IDLE_TIME_MAX, prepare(&mut stream)).await??;
             connections.push(LoadConnection::new(stream, protocol, load, seed));
         }
@@ -254,7 +254,15 @@ async fn drive<S: AsyncRead + AsyncWrite + Unpin + 'static, P: LoadProtocol + 's
     });
 
     let Some(schedule) = schedule else {
-        all_finished.await?;
+        // A stall during a timed run is part of the measurement, however long the stall is.
+        let run_time = match load.stop_condition {
+            StopCondition::Elapsed(elapsed) => elapsed,
+            StopCondition::Requests(_) => Duration::ZERO,
+        };
+        match timeout(run_time, &mut all_finished).await {
+            Ok(ended) => ended?,
+            Err(_) => drain_responses(all_finished, &run).await?,
+        }
         return Ok(LoadReport { elapsed: started_at.elapsed(), ..run.report.borrow().clone() });
     };
     tokio::select! {

@@ -139,6 +139,23 @@ fn a_server_that_stops_answering_ends_the_load_with_an_error() {
     }
 }
 
+/// Regression: a closed loop waited for ever.
+#[test]
+fn a_closed_loop_ends_with_an_error_if_any_server_stops_answering() {
+    for stop_condition in [seconds(3), StopCondition::Requests(300)] {
+        for servers in [&[(10, 1..3600)][..], &[(10, 1..3600), (10, 0..0)]] {
+            let error = simulate(&plan(0, stop_condition), servers).unwrap_err().to_string();
+            assert!(error.starts_with("no response for 10s; "), "{error}");
+        }
+    }
+}
+
+#[test]
+fn a_timed_closed_loop_measures_a_long_stall() {
+    let report = simulate(&plan(0, seconds(60)), &[(100, 2..50)]).unwrap();
+    assert_eq!((report.allowed, millis_at(&report, 1.0) / 1000), (120, 48));
+}
+
 #[test]
 fn a_load_without_checks_ends_at_once() {
     for load in [plan(100, seconds(0)), plan(100, StopCondition::Requests(0)), plan(0, seconds(0))]
