@@ -12,9 +12,10 @@ use tollkeeper_protocol::client::tls;
 use tollkeeper_protocol::limits::ANSWER_BYTES_MAX;
 use tollkeeper_protocol::request::{Check, Form, Hello, Intent, Prepare};
 use tollkeeper_protocol::reservation::{FollowUp, Reserve, Step, Usage};
+use tollkeeper_protocol::response::{ErrorAnswer, GoAway};
 use tollkeeper_protocol::{
-    Decision, Envelope, Flags, Frame, Op, Reply, Request, RequestId, ReservationState, Response,
-    next_frame,
+    Code, Decision, Envelope, Flags, Frame, Op, Reply, Request, RequestId, ReservationState,
+    Response, next_frame,
 };
 
 use super::{KEY_DIGITS, LoadPlan, LoadProtocol, LoadResponse, LoadTarget};
@@ -130,7 +131,16 @@ impl LoadProtocol for BinaryProtocol {
             push_settle(&frame, out)?;
             return Ok(Some((LoadResponse::Continued, bytes)));
         }
-        Ok(Some((classify(&frame), bytes)))
+        let response = classify(&frame);
+        // A frame about the whole connection has call id 0, which a check may have too.
+        if let LoadResponse::Error(0) = response {
+            match Response::decode(&frame.message()) {
+                Ok(Response::GoAway(notice)) => return Err(go_away_error(&notice)),
+                Ok(Response::Error(error)) if error.closes => return Err(refusal_error(&error)),
+                _ => {}
+            }
+        }
+        Ok(Some((response, bytes)))
     }
 
     fn describe_error(&self, response: &[u8]) -> Option<String> {
@@ -141,6 +151,17 @@ impl LoadProtocol for BinaryProtocol {
             _ => None,
         }
     }
+}
+
+fn refusal_error(error: &ErrorAnswer<'_>) -> io::Error {
+    io::Error::other(format!("{}: {}", error.code, error.message))
+}
+
+fn go_away_error(notice: &GoAway<'_>) -> io::Error {
+    io::Error::other(match notice.code {
+        Code::ShuttingDown => "the server is shutting down, so the run was aborted".to_owned(),
+        code => format!("the server is closing the connection: {code}: {}", notice.message),
+    })
 }
 
 /// Classifies a response without decoding all of it. A fail-open response counts as an error.
@@ -242,9 +263,8 @@ async fn call<T>(
     let frame = next_frame(&frame, ANSWER_BYTES_MAX).map_err(io::Error::other)?;
     let (frame, _) = frame.ok_or(io::ErrorKind::InvalidData)?;
     match Response::decode(&frame.message()).map_err(io::Error::other)? {
-        Response::Error(error) => {
-            Err(io::Error::other(format!("{}: {}", error.code, error.message)))
-        }
+        Response::Error(error) => Err(refusal_error(&error)),
+        Response::GoAway(notice) => Err(go_away_error(&notice)),
         response => Ok(extract(response).ok_or(io::ErrorKind::InvalidData)?),
     }
 }
@@ -260,4 +280,27 @@ async fn read_frame(stream: &mut Stream) -> io::Result<Vec<u8>> {
     frame.resize(length, 0);
     stream.read_exact(&mut frame[LENGTH_BYTES..]).await?;
     Ok(frame)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: these frames were taken for the response to call 0. The real response then ended
+    /// the run with "the server responded to a call that was not sent".
+    #[test]
+    fn a_frame_about_the_connection_ends_the_run_with_its_cause() {
+        let read = |op, response: Response<'_>| {
+            let mut input = Vec::new();
+            response.encode(op, Envelope::Call(0), &mut input).unwrap();
+            let mut protocol = BinaryProtocol { frame: Vec::new(), session: None };
+            protocol.next_response(&input, &mut Vec::new()).err().map(|error| error.to_string())
+        };
+        let notice = GoAway { code: Code::ShuttingDown, grace_millis: 1, message: "" };
+        assert!(read(Op::GOAWAY, Response::GoAway(notice)).unwrap().contains("is shutting down"));
+
+        let error = ErrorAnswer::new(Code::TimedOut, "late");
+        assert_eq!(read(Op::CHECK, Response::Error(error.closing())).unwrap(), "TIMED_OUT: late");
+        assert_eq!(read(Op::CHECK, Response::Error(error)), None);
+    }
 }

@@ -103,7 +103,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
                 Some(due_at) = run.pacer.acquire(), if may_send => self.push_check(due_at),
                 read = self.stream.read_buf(&mut self.input), if is_waiting => {
                     if read? == 0 {
-                        return Err(io::ErrorKind::UnexpectedEof.into());
+                        let cause = "the server closed the connection";
+                        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, cause));
                     }
                     self.record_responses(&run)?;
                 }
