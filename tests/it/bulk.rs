@@ -165,7 +165,7 @@ fn all_errors_have_their_line_and_no_secret() {
         (5, "many"),
         (6, "the key is missing"),
         (7, "`key` must be"),
-        (8, "`until` must be"),
+        (8, "`until`: the order of day and month is ambiguous"),
     ];
     for (kind, file, expected) in [
         ("identity", keys, &of_keys[..]),
