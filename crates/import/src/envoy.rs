@@ -20,7 +20,7 @@ use std::sync::Arc;
 use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_policy::envoy_names::{PlainNames, attribute_name, entry_name};
 use tollkeeper_policy::maxima::{HANDLE_LIMITS_MAX, RULES_MAX, SLOTS_MAX};
-use tollkeeper_policy::{MASKED_ADDRESS, network_help};
+use tollkeeper_policy::{is_never_address, network_help};
 
 use super::yaml::{YamlNode, YamlValue};
 use super::{Diagnostic, Imported};
@@ -103,16 +103,24 @@ impl Importer {
 
     /// Warns about a value that is a network. `envoyproxy/ratelimit` also compares such a value as
     /// a string, so the rule is imported unchanged.
+    ///
+    /// Only `remote_address` is known to be an address. A custom key may be a constant, for which
+    /// the rule works, so such a key gets a note.
     fn warn_network(&mut self, line: usize, level: &Level) {
         if let Matcher::Value(value) = level.matcher()
-            && !level.key.contains(MASKED_ADDRESS)
+            && !is_never_address(&level.key)
             && let Some(help) = network_help(&attribute_name(&level.key, 0), value)
         {
-            let text = format!(
-                "`{value}` is a network, but values are compared as strings, so no address \
-                 matches; wherever the policy has this value, {help}"
+            let problem = format!(
+                "`{value}` is a network, but values are compared as strings, so no address matches"
             );
-            self.warn(line, text);
+            let remedy = format!("wherever the policy has this value, {help}");
+            self.diagnostics.push(if level.key == "remote_address" {
+                Diagnostic::warning(line, format!("{problem}; {remedy}"))
+            } else {
+                let key = &level.key;
+                Diagnostic::info(line, format!("{problem}; if `{key}` is an address, {remedy}"))
+            });
         }
     }
 

@@ -145,7 +145,7 @@ pub use text::document::REQUESTS;
 pub use text::error::{LoadError, LoadErrors, did_you_mean};
 pub use text::keywords::{AnswerFrom, Mode, RuleEffect, WhenUnavailable};
 pub use text::limit::{RESERVED_LIMIT_NAMES, SHADOWED_BY_LIMITS};
-pub use text::plain_networks::{MASKED_ADDRESS, network_help};
+pub use text::plain_networks::{is_never_address, network_help};
 pub use text::printable::{printable, printable_lines, printable_quoted, printable_toml};
 pub use text::quota::format_quota;
 pub use text::table_reader::is_name;

@@ -76,7 +76,25 @@ fn a_network_gets_a_warning_unless_envoy_sends_it_as_text() {
     let found = rule("remote_address");
     assert!(found.contains("3: `192.0.2.0/24` is a network"), "{found}");
     assert!(found.contains("`remote_address = \"192.0.2.*\"`"), "{found}");
-    assert_eq!(rule("masked_remote_address"), "");
+    for key in ["masked_remote_address", "generic_key", "header_match", "destination_cluster"] {
+        assert_eq!(rule(key), "");
+    }
+}
+
+/// Regression: `--strict` refused a constant that looks like a network, although its rule works.
+#[test]
+fn a_network_changes_a_rule_only_for_the_remote_address() {
+    for (key, expected) in
+        [("remote_address", &[true][..]), ("office", &[false]), ("generic_key", &[])]
+    {
+        let rules = format!(
+            "domain: d\ndescriptors:\n- key: {key}\n  value: 10.0.0.0/8\n\
+             \x20 rate_limit: {{ unit: day, requests_per_unit: 2 }}\n"
+        );
+        let diagnostics = envoy(&rules).unwrap().diagnostics;
+        let found: Vec<_> = diagnostics.iter().map(|found| found.changes_rule).collect();
+        assert_eq!(found, expected, "{diagnostics:?}");
+    }
 }
 
 #[test]

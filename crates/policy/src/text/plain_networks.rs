@@ -1,7 +1,7 @@
 //! Warns about IP networks in an API with plain keys.
 //!
 //! Plain keys compare values as strings, as envoyproxy/ratelimit does, so `192.0.2.0/24` matches no
-//! address. The exception is Envoy's `masked_remote_address`, whose value is such a string.
+//! address. The exceptions are the keys whose value Envoy never sends as a bare address.
 
 use core::net::{IpAddr, Ipv4Addr};
 
@@ -10,8 +10,16 @@ use super::comparison::Comparison;
 use super::error::Errors;
 use super::tree::Text;
 
-/// The descriptor key whose value Envoy sends as a network.
-pub const MASKED_ADDRESS: &str = "masked_remote_address";
+/// The descriptor keys whose value is a constant from Envoy's configuration, or a network as text.
+const NOT_ADDRESSES: [&str; 7] = [
+    "masked_remote_address",
+    "remote_address_match",
+    "generic_key",
+    "header_match",
+    "query_match",
+    "source_cluster",
+    "destination_cluster",
+];
 
 /// The help text abbreviates a longer list of patterns.
 const SHOWN_PATTERNS_MAX: u32 = 4;
@@ -23,12 +31,11 @@ pub(super) fn check_condition(all: &[(Text, Vec<Comparison>)], errors: &mut Erro
         })
     };
     // A key such as `entry_1` can stand for any key of the descriptor.
-    let has_masked_address = texts().any(|(_, value)| value.value.contains(MASKED_ADDRESS));
+    let names_such_key = texts().any(|(_, value)| is_never_address(&value.value));
 
     for (key, value) in texts() {
-        let may_be_masked =
-            key.starts_with(MASKED_ADDRESS) || (has_masked_address && key.starts_with("entry_"));
-        if !may_be_masked && let Some(help) = network_help(key, &value.value) {
+        let may_match = is_never_address(key) || (names_such_key && key.starts_with("entry_"));
+        if !may_match && let Some(help) = network_help(key, &value.value) {
             let message = format!(
                 "`{}` is a network, but plain keys are compared as strings, so no address matches",
                 value.value
@@ -36,6 +43,12 @@ pub(super) fn check_condition(all: &[(Text, Vec<Comparison>)], errors: &mut Erro
             errors.warn(ErrorCode::NoMatch, value.span, message, help);
         }
     }
+}
+
+/// Returns whether `text` names a descriptor key whose value is never a bare address. A network then
+/// matches as written.
+pub fn is_never_address(text: &str) -> bool {
+    NOT_ADDRESSES.iter().any(|key| text.contains(key))
 }
 
 /// Returns how a condition can match the addresses of `network`, or `None` if it is not a network.
