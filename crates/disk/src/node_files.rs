@@ -133,9 +133,7 @@ pub fn move_node_files(data: &Path, to: &Path) -> io::Result<()> {
         match fs::rename(&from, &target) {
             // The log may be on a separate disk.
             Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
-                fs::copy(&from, &target)?;
-                fs::File::open(&target)?.sync_all()?;
-                fs::remove_file(&from)?;
+                move_by_copy(&from, &target, || sync_directory(new_directory))?;
             }
             renamed => renamed?,
         }
@@ -145,6 +143,20 @@ pub fn move_node_files(data: &Path, to: &Path) -> io::Result<()> {
         sync_directory(old_directory)?;
     }
     remove_empty_subdirectories(data)
+}
+
+/// Moves a file to another file system. The original is deleted only once the copy and its name are
+/// durable, and a copy that is not durable is deleted.
+fn move_by_copy(
+    from: &Path,
+    target: &Path,
+    sync_target_directory: impl FnOnce() -> io::Result<()>,
+) -> io::Result<()> {
+    fs::copy(from, target)
+        .and_then(|_| fs::File::open(target)?.sync_all())
+        .and_then(|()| sync_target_directory())
+        .inspect_err(|_| _ = fs::remove_file(target))?;
+    fs::remove_file(from)
 }
 
 /// Marks `data` as emptied on purpose, so that a node may start there despite unrelated files.
@@ -161,4 +173,26 @@ fn remove_empty_subdirectories(data: &Path) -> io::Result<()> {
         }
     }
     sync_directory(data)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: the original was deleted first, so a power failure could lose both names.
+    #[test]
+    fn a_file_is_deleted_only_after_the_directory_of_its_copy_is_synced() {
+        let directory =
+            std::env::temp_dir().join(format!("tollkeeper-move-{}", std::process::id()));
+        create_directory(&directory).unwrap();
+        let [from, target] = ["from", "target"].map(|name| directory.join(name));
+        fs::write(&from, "log").unwrap();
+
+        assert!(move_by_copy(&from, &target, || Err(io::Error::other("no sync"))).is_err());
+        assert_eq!([from.exists(), target.exists()], [true, false]);
+
+        move_by_copy(&from, &target, || Ok(())).unwrap();
+        assert_eq!((from.exists(), &*fs::read_to_string(&target).unwrap()), (false, "log"));
+        fs::remove_dir_all(directory).unwrap();
+    }
 }
