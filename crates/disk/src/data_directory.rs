@@ -334,17 +334,16 @@ impl DataDirectory {
     }
 
     /// Commits a copy of another instance's snapshot with a new header. `header` must have the
-    /// [next number](Self::next_number).
+    /// [next number](Self::next_number). The copy is verified like a received snapshot.
     pub fn import_snapshot(
         &mut self,
         snapshot: &VerifiedSnapshot,
         header: &SnapshotHeader,
     ) -> Result<(), WriteError> {
-        let staged = self.stage_snapshot();
-        let mut file = self.storage.create(&staged.file_name())?;
-        snapshot.write_upgraded(header, snapshot.cluster_section(), &mut file)?;
-        file.sync()?;
-        self.commit_snapshot(&staged, NO_LOG_INDEX).map(drop)
+        let (number, mut file) = self.begin_receive()?;
+        let written = snapshot.write_upgraded(header, snapshot.cluster_section(), &mut file);
+        written.and_then(|()| file.sync()).inspect_err(|_| self.discard_temp(number))?;
+        self.finish_receive(number, NO_LOG_INDEX, |_| io::Result::Ok(())).map(drop)
     }
 
     /// Allocates a number for a new snapshot. The number is not reused if the attempt fails.
@@ -386,7 +385,11 @@ impl DataDirectory {
             self.discard_temp(staged.number);
             return Err(error.into());
         }
-        self.storage.sync_directory()?;
+        if let Err(error) = self.storage.sync_directory() {
+            // The file is not in `snapshot_numbers`, so nothing else would delete it.
+            let _ = self.storage.remove(&snapshot_name(number));
+            return Err(error.into());
+        }
 
         self.snapshot_numbers.push(number);
         self.last_index = index;

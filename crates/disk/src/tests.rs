@@ -408,6 +408,45 @@ fn a_crash_at_any_operation_leaves_the_old_snapshot_or_the_new() {
     assert!(newer > 0 && newer < cases, "{newer} of {cases}");
 }
 
+fn snapshot_files(disk: &FaultyDisk) -> Vec<String> {
+    disk.list().unwrap().into_iter().filter(|name| name.starts_with('0')).collect()
+}
+
+/// Regression: if the sync after the rename failed, the file stayed and was never deleted.
+#[test]
+fn a_failed_snapshot_leaves_no_file() {
+    for offset in 0.. {
+        let disk = FaultyDisk::default();
+        let mut directory = open(&disk).unwrap();
+        disk.set_fault(Fault::Fail { at: disk.operations() + offset });
+        if save(&mut directory, &state(), time(1)).is_ok() {
+            assert!(offset > 3 && !disk.take_fault_fired(), "{offset}");
+            break;
+        }
+        assert_eq!(snapshot_files(&disk), [""; 0], "{offset}");
+    }
+}
+
+/// Regression: the copy was committed without being read back, and stayed if the import failed.
+#[test]
+fn an_imported_snapshot_is_verified_and_leaves_no_file_on_failure() {
+    let snapshot = VerifiedSnapshot::verify(snapshot_of(2).into()).unwrap();
+    let import = |instance, fault_offset: usize| {
+        let disk = FaultyDisk::default();
+        let mut directory = open(&disk).unwrap();
+        let mut header = snapshot.outline().header;
+        header.instance = instance;
+        disk.set_fault(Fault::Fail { at: disk.operations() + fault_offset });
+        let is_imported = directory.import_snapshot(&snapshot, &header).is_ok();
+        assert_eq!(snapshot_files(&disk).len(), usize::from(is_imported), "{fault_offset}");
+        is_imported
+    };
+
+    let operations = (0..1000).find(|offset| import(identity().id, *offset)).unwrap();
+    assert!(operations > 3, "{operations}");
+    assert!(!import([0xEE; 16], operations));
+}
+
 #[test]
 fn a_full_disk_keeps_the_old_snapshot_and_short_writes_are_completed() {
     let whole = FaultyDisk::default();
