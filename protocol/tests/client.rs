@@ -1225,3 +1225,32 @@ async fn a_reservation_that_nobody_waits_for_is_cancelled() {
     peer.answer(&received, &reserved()).await;
     peer.expect_step(Step::Cancel).await;
 }
+
+/// Regression: `Cluster::server` panicked once the preferred node was one that had refused every
+/// handshake.
+#[tokio::test]
+async fn a_cluster_describes_a_server_even_if_the_preferred_node_had_no_handshake() {
+    let (listener, addr) = listen().await;
+    let (refusing, refusing_addr) = listen().await;
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = refusing.accept().await {
+            let assembler = Assembler::new(FRAME_BYTES_MAX);
+            let mut peer = Peer { stream, assembler, hello: Flags::default() };
+            if let Some(hello) = peer.next().await {
+                peer.answer(&hello, &refusal(Code::Unauthenticated)).await;
+            }
+        }
+    });
+    let connect = Cluster::connect([&addr, &refusing_addr], long_timeout_options());
+    let (cluster, mut peer) = tokio::join!(connect, Peer::accept(&listener, 256, 1));
+    let cluster = cluster.unwrap();
+
+    let refuse = async {
+        let received = peer.next().await.unwrap();
+        peer.answer(&received, &refusal(Code::Overloaded)).await;
+    };
+    let (prepared, ()) = tokio::join!(cluster.prepare("media", None), refuse);
+    let Err(ClientError::Refused(error)) = prepared else { panic!("{prepared:?}") };
+    assert_eq!(error.code, Code::Unauthenticated);
+    assert_eq!(cluster.server().instance, [1; 16]);
+}

@@ -188,9 +188,12 @@ impl Cluster {
         }))
     }
 
-    /// Returns what the preferred node reported in its most recent handshake.
+    /// Returns what the preferred node reported in its most recent handshake. If that node has
+    /// never completed a handshake, returns what another node reported.
     pub fn server(&self) -> Arc<ServerInfo> {
-        self.preferred().server()
+        let mut nodes = core::iter::once(self.preferred()).chain(&self.0.nodes);
+        let server = nodes.find_map(|node| node.state.try_server());
+        server.expect("a cluster is handed out only after a handshake with one of its nodes")
     }
 
     /// Returns the sum of the counters of all nodes.

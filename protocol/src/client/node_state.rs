@@ -63,8 +63,12 @@ impl NodeState {
     }
 
     pub(super) fn server(&self) -> Arc<ServerInfo> {
-        let server = self.server.read().unwrap_or_else(PoisonError::into_inner);
-        server.clone().expect("a client exists only after its first handshake")
+        self.try_server().expect("a client is handed out only after its first handshake")
+    }
+
+    /// Returns `None` for a cluster's node that has never completed a handshake.
+    pub(super) fn try_server(&self) -> Option<Arc<ServerInfo>> {
+        self.server.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     pub(super) fn set_server(&self, server: ServerInfo) {
