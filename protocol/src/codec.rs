@@ -18,11 +18,29 @@ use crate::status::Code;
 /// fails. To report an error at the start of a field, copy the reader before reading the field. The
 /// methods that build errors take `self` by value, so that the fast path can keep the reader in
 /// registers.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 pub struct Reader<'a> {
     rest: &'a [u8],
     /// The frame offset just past `rest`. Storing the end means that a read updates only `rest`.
     end: u32,
+}
+
+impl fmt::Debug for Reader<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reader")
+            .field("rest", &Redacted(self.rest))
+            .field("end", &self.end)
+            .finish()
+    }
+}
+
+/// Bytes that may contain a credential. `Debug` prints only their length.
+pub(crate) struct Redacted<'a>(pub(crate) &'a [u8]);
+
+impl fmt::Debug for Redacted<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "<{} bytes>", self.0.len())
+    }
 }
 
 macro_rules! read_number {
@@ -544,12 +562,21 @@ impl<'a> Iterator for SparseIter<'a> {
 ///
 /// Writes do not return errors. The writer records the first field that exceeds its maximum, and
 /// [`Writer::finish`] then removes the partial message and returns that error.
-#[derive(Debug)]
 pub struct Writer<'b> {
     out: &'b mut Vec<u8>,
     /// Where the message starts in `out`.
     start: usize,
     error: Option<EncodeError>,
+}
+
+impl fmt::Debug for Writer<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Writer")
+            .field("out", &Redacted(self.out))
+            .field("start", &self.start)
+            .field("error", &self.error)
+            .finish()
+    }
 }
 
 impl<'b> Writer<'b> {

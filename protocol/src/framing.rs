@@ -4,20 +4,29 @@
 //! you.
 
 use alloc::vec::Vec;
+use core::fmt;
 
-use crate::codec::Reader;
+use crate::codec::{Reader, Redacted};
 use crate::error::{DecodeError, FrameError};
 use crate::header::{FLAGS_FIELD, Flags, Header, OP_FIELD, Op};
 use crate::limits::{HEADER_BYTES, ITEM_HEADER_BYTES};
 use crate::status::Code;
 
 /// A complete frame whose body has not been decoded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Frame<'a> {
     /// The decoded header.
     pub header: Header,
     /// The bytes after the header.
     pub body: &'a [u8],
+}
+
+impl fmt::Debug for Frame<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let hidden = Redacted(self.body);
+        let body: &dyn fmt::Debug = if self.header.op == Op::HELLO { &hidden } else { &self.body };
+        f.debug_struct("Frame").field("header", &self.header).field("body", body).finish()
+    }
 }
 
 impl<'a> Frame<'a> {
@@ -35,7 +44,7 @@ impl<'a> Frame<'a> {
 }
 
 /// An undecoded request or response, from either a frame or a batch item.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Message<'a> {
     /// The operation.
     pub op: Op,
@@ -45,6 +54,19 @@ pub struct Message<'a> {
     pub body: &'a [u8],
     /// The offset of `body` from the start of the frame, for error reports.
     pub offset: u32,
+}
+
+impl fmt::Debug for Message<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let hidden = Redacted(self.body);
+        let body: &dyn fmt::Debug = if self.op == Op::HELLO { &hidden } else { &self.body };
+        f.debug_struct("Message")
+            .field("op", &self.op)
+            .field("flags", &self.flags)
+            .field("body", body)
+            .field("offset", &self.offset)
+            .finish()
+    }
 }
 
 impl<'a> Message<'a> {
@@ -145,12 +167,22 @@ fn check_length(length: u32, max: usize) -> Result<usize, FrameError> {
 ///
 /// If the caller drains all frames after each [`Assembler::extend`], the buffer holds at most one
 /// incomplete frame plus the latest chunk.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Assembler {
     bytes: Vec<u8>,
     /// The length of the prefix of `bytes` that has already been returned as frames.
     consumed: usize,
     frame_bytes_max: usize,
+}
+
+impl fmt::Debug for Assembler {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Assembler")
+            .field("bytes", &Redacted(&self.bytes))
+            .field("consumed", &self.consumed)
+            .field("frame_bytes_max", &self.frame_bytes_max)
+            .finish()
+    }
 }
 
 impl Assembler {

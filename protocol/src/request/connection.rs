@@ -1,8 +1,9 @@
 //! Requests that set up and test a connection: `HELLO`, `PING` and `PREPARE`.
 
 use alloc::vec::Vec;
+use core::fmt;
 
-use crate::codec::Writer;
+use crate::codec::{Redacted, Writer};
 use crate::error::{DecodeError, EncodeError};
 use crate::framing::Message;
 use crate::header::{Envelope, Flags, Op};
@@ -16,8 +17,9 @@ use super::fields::body_reader;
 /// The bytes that start the body of a `HELLO` request.
 pub const MAGIC: [u8; 4] = *b"TOLL";
 
-/// A `HELLO` request, which must be the first frame on a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A `HELLO` request, which must be the first frame on a connection. Its `Debug` output omits the
+/// credential.
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Hello<'a> {
     /// The oldest protocol version that the client supports.
     pub version_min: u16,
@@ -29,6 +31,18 @@ pub struct Hello<'a> {
     pub credential_scheme: u8,
     /// The credential, or empty if there is none.
     pub credential: &'a [u8],
+}
+
+impl fmt::Debug for Hello<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Hello")
+            .field("version_min", &self.version_min)
+            .field("version_max", &self.version_max)
+            .field("client", &self.client)
+            .field("credential_scheme", &self.credential_scheme)
+            .field("credential", &Redacted(self.credential))
+            .finish()
+    }
 }
 
 impl<'a> Hello<'a> {
