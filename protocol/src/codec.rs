@@ -470,8 +470,8 @@ impl<'a> Sparse<'a> {
         Some(Self(SparseRepr::Wire { presence, reader: Reader::new(bytes, 0) }))
     }
 
-    /// Returns the presence bitmap, in which bit `i` is set if index `i` has a value. Indexes above
-    /// 63 are ignored.
+    /// Returns the presence bitmap, in which bit `i` is set if index `i` has a value. The bitmap has no
+    /// bit for an index above 63, so [`write`](Self::write) fails if such an index has a value.
     #[inline]
     pub fn presence(&self) -> u64 {
         match self.0 {
@@ -507,7 +507,9 @@ impl<'a> Sparse<'a> {
         let write = |value: &[u8]| writer.bytes16(field, value, max);
         match self.0 {
             SparseRepr::Values { values, .. } => {
-                values.iter().take(u64::BITS as usize).flatten().copied().for_each(write);
+                values.iter().flatten().copied().for_each(write);
+                let indexes = values.iter().rposition(Option::is_some).map_or(0, |last| last + 1);
+                writer.check("slot", indexes as u64, u64::BITS.into());
             }
             SparseRepr::Wire { .. } => self.iter().map(|(_, value)| value).for_each(write),
         }
