@@ -376,7 +376,9 @@ impl ReplayStats {
             let limit_counts = self.limits.entry(charge.limit).or_default();
             limit_counts.checks += 1;
             limit_counts.allowed += u64::from(is_allowed);
-            limit_counts.units += if is_allowed { charge.cost } else { 0 };
+            if is_allowed {
+                limit_counts.units = limit_counts.units.saturating_add(charge.cost);
+            }
         }
     }
 
@@ -519,5 +521,17 @@ mod tests {
         });
         assert_eq!(limit_counts.collect::<Vec<_>>(), [[1, 1, 13, 11], [0, 0, 4, 4]]);
         assert_eq!(costs(&report, &three), [(LimitId(1), 11), (LimitId(2), 4)]);
+    }
+
+    /// Regression: the sum of many large costs overflowed.
+    #[test]
+    fn the_units_of_a_limit_saturate() {
+        let check = Command::Check { charges: 1, id: None };
+        let allow = Outcome::Decided(Decision::plain(Verdict::Allow, None, Now::default()));
+        let mut replay_stats = ReplayStats::default();
+        for _ in 0..5000 {
+            replay_stats.record_command(&check, &allow, &[charge(1, 1 << 52)]);
+        }
+        assert_eq!(replay_stats.limits[&LimitId(1)].units, u64::MAX);
     }
 }
