@@ -222,7 +222,7 @@ fn default_names(name: &str, options: &Options) -> String {
         default_name = format!("{} {name}", exact_header_aliases(header));
     }
     if ["@host", "host"].contains(&name) {
-        default_name += &format!("vhost {}", PREFIX_HOST.replace(' ', "_"));
+        default_name += &format!(" vhost {} authority server_name", PREFIX_HOST.replace(' ', "_"));
     }
     default_name
 }
@@ -246,4 +246,22 @@ fn exact_header_aliases(header: &str) -> String {
 fn normalize(name: &[u8]) -> Vec<u8> {
     let letters = name.iter().filter(|byte| byte.is_ascii_alphanumeric() || !byte.is_ascii());
     letters.map(u8::to_ascii_lowercase).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: if a header supplied the host, two names were joined to `hostvhost`.
+    #[test]
+    fn the_host_has_all_its_aliases() {
+        for name in ["host", "@host"] {
+            for headers in [vec![], vec![(name.to_owned(), "x-site".to_owned())]] {
+                let names = default_names(name, &Options { headers, ..Options::default() });
+                for alias in [name, "vhost", "authority", "server_name"] {
+                    assert!(names.split(' ').any(|known| known == alias), "{alias}: {names}");
+                }
+            }
+        }
+    }
 }
