@@ -187,7 +187,8 @@ fn write_ports(page: &mut MetricsPage, service: &Service, node_monitor: &NodeMon
     let expirations = expirations.map(|(file, at)| ([file], at.as_nanos() / SECOND));
     page.write_rows(&catalog::CERTIFICATES, expirations);
     page.write_rows(&catalog::CONNECTIONS, per_protocol(|p| service.connections(p).open()));
-    page.write_rows(&catalog::CONNECTIONS_MAX, per_protocol(|p| service.connections(p).max()));
+    let maxima = per_protocol(|p| service.connections(p).effective_max());
+    page.write_rows(&catalog::CONNECTIONS_MAX, maxima);
     page.write_rows(&catalog::WORKERS, per_protocol(|p| service.connections(p).workers()));
     page.write_single(&catalog::CONNECTIONS_DROPPED, cells.sum(|w| &w.connections_dropped));
 }

@@ -292,7 +292,8 @@ pub const CONNECTIONS_MAX: Metric<1> = gauge(
     "tollkeeper_connections_max",
     ["protocol"],
     "Maximum number of concurrent connections, by protocol. Set by --max-connections for every \
-     protocol except admin.",
+     protocol except admin, or lower if open files or the memory budget allow fewer. The client \
+     ports share that memory.",
 );
 pub const WORKERS: Metric<1> = gauge(
     "tollkeeper_workers",

@@ -162,6 +162,13 @@ impl Connections {
         self.max.load(Ordering::Relaxed)
     }
 
+    /// Returns the connection limit, or fewer if the shared memory cannot hold that many
+    /// connections even while the other ports have none.
+    pub fn effective_max(&self) -> u64 {
+        let Some((pool, bytes_each)) = self.memory.get() else { return self.max() };
+        self.max().min((pool.open_max / bytes_each).max(CONNECTIONS_MIN))
+    }
+
     /// Sets the connection limit. Call this before the port opens.
     pub fn set_max(&self, max: u64) {
         self.max.store(max, Ordering::Relaxed);
@@ -184,5 +191,24 @@ impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.0.release();
         self.0.closed.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: the metric reported the setting, although the memory allowed far fewer.
+    #[test]
+    fn the_effective_maximum_is_the_number_of_connections_that_a_port_accepts() {
+        for (memory, has_tls, expected) in
+            [(1 << 20, false, 85), (2 << 20, true, 46), (0, false, 32), (1 << 30, false, 100)]
+        {
+            let connections = Connections::new(100);
+            let pool = ConnectionMemory::new(memory, 0);
+            connections.set_memory_pool(&pool, Protocol::Binary, has_tls);
+            let open: Vec<_> = std::iter::from_fn(|| connections.try_acquire()).collect();
+            assert_eq!([open.len() as u64, connections.effective_max()], [expected; 2]);
+        }
     }
 }

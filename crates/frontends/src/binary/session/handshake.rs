@@ -150,6 +150,6 @@ fn handle_hello<'c, F>(
         principal: &access.name,
         server: SERVER,
         maxima: Maxima::default()
-            .with(CONNECTIONS_CODE, service.connections(Protocol::Binary).max()),
+            .with(CONNECTIONS_CODE, service.connections(Protocol::Binary).effective_max()),
     })
 }
