@@ -1,12 +1,14 @@
 //! Compares the hand-written messages with the protobuf descriptors that an Envoy binary embeds.
 //!
 //! For each field that Envoy declares, the test encodes a sample value, and requires that decoding
-//! and encoding keep the value, under the same name. A field that a newer Envoy adds therefore fails
-//! the test until it is implemented or listed in [`NEVER_SENT`].
+//! and encoding keep the value, under the same name. After [`VERSION`] is raised, a field that
+//! the newer Envoy adds therefore fails the test until it is implemented or listed in
+//! [`NEVER_SENT`].
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, Write};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use prost::Message;
 use prost::encoding::{WireType, decode_varint, encode_key, encode_varint};
@@ -14,6 +16,9 @@ use prost::encoding::{WireType, decode_varint, encode_key, encode_varint};
 use super::super::proto::{
     HealthCheckRequest, HealthCheckResponse, RateLimitRequest, RateLimitResponse,
 };
+
+/// The version of Envoy that CI installs. Other versions have other fields.
+const VERSION: &str = "1.40";
 
 /// The files that declare the messages, and the types of their fields.
 const FILES: [&str; 7] = [
@@ -58,12 +63,14 @@ const SYNTAX: u64 = 12;
 
 #[test]
 fn the_messages_match_the_descriptors_of_envoy() {
-    let Some(binary) = envoy_binary() else {
+    let Some(schema) = installed_schema() else {
         // The harness captures `eprintln!`, and hides the text if the test passes.
-        let _ = writeln!(std::io::stderr(), "SKIPPED envoy::tests::schema: there is no envoy");
+        let _ = writeln!(
+            std::io::stderr(),
+            "SKIPPED envoy::tests::schema: there is no envoy binary of version {VERSION}"
+        );
         return;
     };
-    let schema = Schema::from_binary(&std::fs::read(binary).unwrap());
 
     let missing = [
         schema.missing_fields::<RateLimitRequest>(".envoy.service.ratelimit.v3.RateLimitRequest"),
@@ -74,14 +81,23 @@ fn the_messages_match_the_descriptors_of_envoy() {
     assert_eq!(missing.concat(), NEVER_SENT);
 }
 
-/// Finds `envoy` on the `PATH`. PyPI's package puts a script there, and the binary beside its code.
-fn envoy_binary() -> Option<PathBuf> {
-    let path = std::env::var_os("PATH")?;
-    let program =
-        std::env::split_paths(&path).find_map(|at| at.join("envoy").canonicalize().ok())?;
-    packaged_binary(&program).or(Some(program))
+#[test]
+fn a_wrapper_script_named_envoy_has_no_schema() {
+    assert!(Schema::from_binary(b"#!/bin/sh\nexec /opt/envoy/bin/envoy \"$@\"\n").is_none());
 }
 
+/// Reads the first `envoy` on the `PATH` that is Envoy's own binary, in the expected version.
+fn installed_schema() -> Option<Schema> {
+    std::env::split_paths(&std::env::var_os("PATH")?).find_map(|directory| {
+        let program = directory.join("envoy").canonicalize().ok()?;
+        let binary = packaged_binary(&program).unwrap_or(program);
+        let schema = Schema::from_binary(&std::fs::read(&binary).ok()?)?;
+        let version = Command::new(binary).arg("--version").output().ok()?.stdout;
+        String::from_utf8_lossy(&version).contains(&format!("/{VERSION}.")).then_some(schema)
+    })
+}
+
+/// Finds the binary of PyPI's package, which puts only a script on the `PATH`.
 fn packaged_binary(script: &Path) -> Option<PathBuf> {
     let pythons = script.ancestors().nth(2)?.join("lib").read_dir().ok()?.flatten();
     let mut binaries = pythons.map(|python| python.path().join("site-packages/envoy/_bin/envoy"));
@@ -155,20 +171,23 @@ struct Sample {
 
 impl Schema {
     /// Finds each descriptor by its first field, the file name, whose key is a newline byte.
-    fn from_binary(mut rest: &[u8]) -> Self {
+    /// Returns `None` if the binary lacks one of [`FILES`].
+    fn from_binary(mut rest: &[u8]) -> Option<Self> {
         let mut schema = Self::default();
         let mut wanted = FILES.map(|name| delimited(1, name.as_bytes())[1..].to_vec()).to_vec();
         while !wanted.is_empty() {
-            assert!(rest.skip_until(b'\n').unwrap() > 0, "envoy lacks some of {FILES:?}");
+            if rest.skip_until(b'\n').unwrap() == 0 {
+                return None;
+            }
             let Some(found) = wanted.iter().position(|name| rest.starts_with(name)) else {
                 continue;
             };
 
             rest = &rest[wanted.swap_remove(found).len()..];
-            let file = FileDescriptor::decode(up_to_syntax(rest)).unwrap();
+            let file = FileDescriptor::decode(up_to_syntax(rest)).ok()?;
             schema.add(&format!(".{}", file.package), file.messages, file.enums);
         }
-        schema
+        Some(schema)
     }
 
     fn add(&mut self, scope: &str, messages: Vec<MessageDescriptor>, enums: Vec<EnumDescriptor>) {
