@@ -379,8 +379,8 @@ fn the_first_pages_stay_short() {
     );
 }
 
-/// The alerts, messages and packages of 4a8c29b have these links, and later releases the listed
-/// ones.
+/// The alerts, messages and packages of 4a8c29b have these links, except that the OpenAPI files of
+/// 0.4.0 and 0.5.0 link to `reference/credits.md`. Later releases also have the listed links.
 #[test]
 fn the_links_of_releases_still_lead_somewhere() {
     let links = "cluster.md#alarms cluster.md#clocks cluster.md#something-is-wrong cluster.md#status \
@@ -388,7 +388,7 @@ fn the_links_of_releases_still_lead_somewhere() {
         node.md#callers-that-get-no-decision node.md#certificates node.md#counters \
         node.md#counters-of-redis-clients node.md#reservations node.md#the-budget openapi.json \
         policy.md#errors policy.md#notices policy.md#reports redis-commands.md redis-scripts.md \
-        reservations.md";
+        reference/credits.md reservations.md";
     let listed = concat!(
         include_str!("../fixtures/releases/7aae892/links.txt"),
         include_str!("../fixtures/releases/18acff6/links.txt"),
