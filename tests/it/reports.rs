@@ -384,3 +384,57 @@ fn a_skipped_limit_whose_key_is_missing_too_gets_a_gap_for_all_customers() {
     report_as_json(&daemon, &json!({ "account": "a" }), None);
     assert_eq!(totals(&daemon, "a"), ["calls.year 1 uncounted", "tokens.year 200"]);
 }
+
+/// `calls` only meters, and says that every status but 2xx is free.
+const METERING_POLICY: &str = r#"schema = 1
+[api.shop]
+log_attrs = ["account"]
+[api.shop.limit]
+calls  = { per = ["account"], calendar = "unlimited/year", keep = "400day", charge = "reported", cost.attr.status = { "2*" = 1, "*" = 0 } }
+tokens = { meter = "tokens", fixed = "unlimited/day", charge = "reported" }
+"#;
+
+/// Regression: a check of a caller that was not yet authenticated got status 400.
+#[test]
+fn a_limit_that_only_meters_needs_no_key_in_a_check_but_its_blocks_apply() {
+    let directory = Directory::new("reports-metering");
+    let daemon = serve_policy(&directory.write("policy.toml", METERING_POLICY), &[]);
+    let status = |attributes: Value| {
+        let body = json!({ "api": "shop", "method": "GET", "path": "/", "attributes": attributes });
+        post(daemon.address_for("http"), "/v1/check", &body.to_string()).json()["status"].clone()
+    };
+    let block = |key| {
+        daemon.admin_command(&["override", "set", "shop.calls", key, "block"]).assert_success()
+    };
+
+    block("account=a");
+    assert_eq!(status(json!({})), 200);
+    assert_eq!(status(json!({ "account": "a" })), 429);
+    assert_eq!(status(json!({ "account": "b" })), 200);
+
+    // Unlike a check, an adjustment of the limit would be lost without the key.
+    let adjust = |limit: Value| {
+        let body = json!({ "api": "shop", "method": "GET", "path": "/", "by": 1, "limit": limit });
+        post(daemon.address_for("http"), "/v1/adjust", &body.to_string()).status
+    };
+    assert_eq!([Value::Null, json!("calls"), json!("tokens")].map(adjust), [400, 400, 200]);
+
+    // The limit now denies every account, so omitting the account must not evade the block.
+    block("*");
+    assert_eq!(status(json!({})), 400);
+}
+
+/// Regression: a status that the cost table made free left a gap in an exact total.
+#[test]
+fn a_free_status_that_is_not_a_number_is_logged_and_leaves_no_gap() {
+    let directory = Directory::new("reports-free-status");
+    let daemon = serve_policy(&directory.write("policy.toml", METERING_POLICY), &[]);
+    report_as_json(&daemon, &json!({ "account": "a", "status": "200" }), None);
+    let response = report_as_json(&daemon, &json!({ "account": "a", "status": "timeout" }), None);
+    assert_eq!(response["skipped"], Value::Null);
+    assert_eq!(totals(&daemon, "a"), ["calls.year 1"]);
+    daemon.wait_for_log("is missing or invalid");
+
+    report_as_json(&daemon, &json!({ "account": "a" }), None);
+    assert_eq!(totals(&daemon, "a"), ["calls.year 1 uncounted"]);
+}

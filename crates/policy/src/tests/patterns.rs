@@ -490,6 +490,31 @@ fn a_limit_that_charges_reports_by_status_denies_checks_and_is_cleared() {
     }
 }
 
+/// Regression: a limit that only meters rejected the checks of callers that are not yet known.
+#[test]
+fn only_an_unlimited_limit_with_free_statuses_lets_a_check_omit_its_key() {
+    let free = "cost.attr.status = { '2*' = 1, '*' = 0 }";
+    let by_account = "calendar.attr.account = { trial = '9/month', '*' = 'unlimited/month' }";
+    let by_plan = "calendar.attr.plan = { trial = '9/month', '*' = 'unlimited/month' }";
+    for (options, request, status) in [
+        (format!("calendar = 'unlimited/month', charge = 'reported', {free}"), "", 200),
+        (format!("bucket = 'unlimited', charge = 'debt', {free}"), "", 200),
+        (format!("{by_plan}, charge = 'reported', {free}"), "plan=pro", 200),
+        (format!("{by_plan}, charge = 'reported', {free}"), "plan=trial", 400),
+        (format!("{by_account}, charge = 'reported', {free}"), "", 400),
+        (format!("calendar = '9/month', charge = 'reported', {free}"), "", 400),
+        (format!("calendar = '9/day, unlimited/month', charge = 'reported', {free}"), "", 400),
+        (format!("calendar = 'unlimited/month', charge = 'debt', {free}"), "status=200", 400),
+        ("calendar = 'unlimited/month', charge = { status = '2*' }".to_owned(), "", 400),
+    ] {
+        let expected = if status == 200 { "allow" } else { "deny" };
+        assert_steps_pass(
+            &format!("limit.l = {{ per = ['account'], {options} }}"),
+            &format!("{{ send = 'GET / {request}', expect = '{expected}', status = {status} }}"),
+        );
+    }
+}
+
 #[test]
 fn a_check_that_is_free_for_every_status_passes_and_does_not_clear() {
     assert_steps_pass(

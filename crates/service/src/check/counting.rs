@@ -196,14 +196,8 @@ impl Decider {
         }
 
         let now = item.log_position().map_or_else(|| self.service.now(), |at| at.now);
-        if let Some(skipped) = item.skipped_limits().first() {
-            self.count_unusable_attribute(
-                item,
-                handle,
-                &CheckError::Resolve(skipped.error()),
-                now,
-                loaded,
-            );
+        if let Some(error) = item.unusable_report_attribute() {
+            self.count_unusable_attribute(item, handle, &CheckError::Resolve(error), now, loaded);
         }
 
         // The engine returns readings only for charges with counters. Local fallback returns one

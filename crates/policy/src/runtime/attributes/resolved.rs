@@ -32,6 +32,9 @@ pub struct Resolved {
     pub is_unbilled: bool,
     /// Whether the request is a report with [skipped limits](crate::SkippedLimit).
     pub has_skipped: bool,
+    /// A report's status that is not a number, and that the limit's cost table makes free. The
+    /// total is exact, but the caller should log the status, which may be a gateway's mistake.
+    pub free_status: Option<UnusableAttribute>,
 }
 
 /// An attribute that a limit needs, but that is missing or invalid.
@@ -58,6 +61,7 @@ impl Resolved {
             has_zero_cost: false,
             is_unbilled: false,
             has_skipped: false,
+            free_status: None,
         }
     }
 

@@ -203,6 +203,9 @@ impl Handle {
             Ok(None) if limit.pricing.is_zero_cost_check(facts) => {
                 Applicability::Skipped("the request is free".to_owned())
             }
+            Ok(None) if limit.only_meters(facts, context) => Applicability::Skipped(
+                "the quota is unlimited, so only a report needs the attributes".to_owned(),
+            ),
             Ok(None) => Applicability::NoValue,
             Err(ChargeError::CostTooLarge(_)) => Applicability::CostTooLarge,
             Err(ChargeError::Value(BadSlot { slot, problem })) => {

@@ -103,6 +103,7 @@ impl Rules {
             has_zero_cost: all.has_zero_cost || part.has_zero_cost,
             is_unbilled: all.is_unbilled || part.is_unbilled,
             has_skipped: all.has_skipped || part.has_skipped,
+            free_status: all.free_status.or(part.free_status),
         })
     }
 

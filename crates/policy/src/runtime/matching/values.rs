@@ -323,6 +323,10 @@ impl Choice {
         found.is_none_or(|found| ranges.iter().any(|(_, entry)| *entry == found))
     }
 
+    pub(in crate::runtime) fn is_keyed_by(&self, attribute: u16) -> bool {
+        matches!(self, Self::Attribute { slot, .. } if *slot == attribute)
+    }
+
     /// Returns whether the table is keyed by `expected_slot`, and has only numeric keys such as
     /// `200` or `2*`, apart from its default.
     pub(in crate::runtime) fn expects_number(&self, expected_slot: u16) -> bool {

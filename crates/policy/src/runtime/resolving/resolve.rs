@@ -18,7 +18,8 @@
 //! tokens can charge the reported cost, but a limit that bills `status = "2*"` cannot tell whether
 //! the call was billable. Rejecting the report would lose the tokens. Treating the status as a
 //! mismatch would let a misconfigured gateway make every call free. The report is therefore applied
-//! to the limits that can use it, and each of the others is returned as a [`SkippedLimit`].
+//! to the limits that can use it, and each of the others is returned as a [`SkippedLimit`]. A
+//! cost table such as `{ "2*" = 1, "*" = 0 }` does tell: every other status is free, even a word.
 //!
 //! A report is rejected if no limit can use it and an enforced limit that applies was skipped. It
 //! is also rejected if a check with the same values would be, for example for a missing key
@@ -183,8 +184,10 @@ impl Handle {
                 Ok(None) => {
                     // A limit that is off or free still counts as a match. Otherwise its tables
                     // exclude the request.
-                    resolved.unmatched &=
-                        limit.mode != Mode::Off && !limit.pricing.is_zero_cost_check(&facts);
+                    resolved.unmatched = resolved.unmatched
+                        && limit.mode != Mode::Off
+                        && !limit.pricing.is_zero_cost_check(&facts)
+                        && !limit.only_meters(&facts, context);
                     resolved.is_unbilled |= limit.may_miss_totals(&facts, context);
                     continue;
                 }
@@ -425,6 +428,9 @@ impl Handle {
                 let skip = SkippedLimit { limit: index, slot, problem };
                 match limit.mode_on_problem(problem, &facts, context) {
                     Mode::Off => resolved.is_unbilled |= limit.may_miss_totals(&facts, context),
+                    _ if limit.is_free_for_word(&facts) => {
+                        resolved.free_status = Some(UnusableAttribute { limit: index, slot });
+                    }
                     Mode::Enforce
                         if limit.applies_to(&facts) && !limit.pricing.is_zero_cost_for(&facts) =>
                     {
@@ -547,10 +553,8 @@ impl Handle {
         let report =
             PartialRequest { handle: self, facts, unknown: UnknownPart::Values(1 << slot) };
         let mut matchers = limit.charging.reports.iter().chain(&limit.scope.on);
-        let could_cost = !limit.pricing.is_zero_cost_for(facts)
-            || limit.pricing.attributes().any(|priced| priced == slot);
 
-        could_cost
+        !limit.pricing.costs.is_for_every_value(&0, slot, Some(facts))
             && matchers.all(|matcher| report.matches(matcher) != Truth::No)
             && !limit.scope.except.matches(facts)
             && matches!(limit.capacity.quotas.find(facts), Ok(Some(Some(_))))

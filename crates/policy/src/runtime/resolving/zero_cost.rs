@@ -4,16 +4,27 @@
 //! limit's numbers. It is therefore sent to the engine as a shadow charge of cost 0, which consumes
 //! nothing, creates no counter and never denies. After the decision,
 //! [`Limits::mark_zero_cost_allowed`] restores the limit's own mode in the reading.
+//!
+//! A check that precedes its status is not free if some status has a cost, because the limit must
+//! be able to deny the check. An unlimited limit has nothing to deny, so that check may still omit
+//! the limit's attributes.
 
 use tollkeeper_engine::charge::{Charge, ChargeOn, CostSharing, Effect};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict, binding_index};
+use tollkeeper_engine::kinds::UNLIMITED;
+use tollkeeper_engine::quota::Quota;
 
+use crate::range::is_malformed_number;
 use crate::runtime::attributes::extract::Indeterminate;
-use crate::runtime::attributes::request::Facts;
+use crate::runtime::attributes::request::{BadSlot, Facts, Request, ValueProblem};
+use crate::runtime::attributes::resolved::ResolveError;
+use crate::runtime::handle::Handle;
 use crate::runtime::handle::limits::Limits;
 use crate::runtime::limit::Limit;
 use crate::runtime::limit::charge::{ChargeError, Context, RequestCache};
 use crate::runtime::limit::key::KeyPart;
+use crate::runtime::limit::scratch::Scratch;
+use crate::text::keywords::Mode;
 
 impl Limit {
     /// Builds this limit's charge for a check. A free request gets a shadow charge, or no charge if
@@ -42,8 +53,90 @@ impl Limit {
                 }))
             }
             Err(ChargeError::Value(_)) if self.pricing.is_zero_cost_check(facts) => Ok(None),
+            Err(ChargeError::Value(BadSlot { problem: ValueProblem::Missing, .. }))
+                if self.only_meters(facts, context) =>
+            {
+                Ok(None)
+            }
             other => other,
         }
+    }
+
+    /// Returns whether a check costs nothing without its status, and the quota is unlimited
+    /// whatever the missing parts of the key are.
+    #[cold]
+    pub(in crate::runtime) fn only_meters(&self, facts: &Facts<'_>, context: &Context<'_>) -> bool {
+        let quotas = &self.capacity.quotas;
+        let Ok(Some(Some(quota))) = quotas.find(facts) else { return false };
+        if !self.pricing.is_zero_cost_for(facts) {
+            return false;
+        }
+
+        let is_unlimited = |quota: &Quota| quota.limit() == UNLIMITED;
+        if let Some(quota) = self.active_override(facts, context).and_then(|found| found.quota) {
+            return is_unlimited(&quota);
+        }
+
+        let key_slots = self.keys.parts.iter().filter_map(KeyPart::slot);
+        let mut missing = key_slots.filter(|slot| facts.value(*slot).is_none());
+        if missing.any(|slot| quotas.choices_for(facts).any(|table| table.is_keyed_by(slot))) {
+            return quotas.all().iter().flatten().all(is_unlimited);
+        }
+        is_unlimited(quota)
+    }
+
+    /// Returns whether a report's status is not a number, and the cost table makes that status
+    /// free. A missing or ambiguous status is unknown, and a report that clears is never ignored.
+    #[cold]
+    pub(super) fn is_free_for_word(&self, facts: &Facts<'_>) -> bool {
+        let Some(slot) = self.pricing.status_slot else { return false };
+        let status = facts.value(slot).unwrap_or_default();
+        let mut tables = self.pricing.costs.choices_for(facts);
+
+        is_malformed_number(status)
+            && Indeterminate::from_marker(status).is_none()
+            && self.pricing.is_zero_cost_for(facts)
+            && tables.all(|table| table.is_keyed_by(slot) || !table.has_malformed_number(facts))
+            && !self.charging.clears.as_ref().is_some_and(|clears| clears.matches(facts))
+    }
+}
+
+impl Handle {
+    /// Fails if an adjustment or reset lacks an attribute of a limit that a check would leave out
+    /// for that reason. The change would otherwise be lost silently.
+    ///
+    /// `picked` are the limits that were resolved regardless of their scopes, if any. `is_changed`
+    /// selects the indexes of the limits that the caller wants to change.
+    pub fn require_metered_keys(
+        &self,
+        picked: Option<&[u16]>,
+        is_changed: &dyn Fn(u16) -> bool,
+        request: &Request<'_>,
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+    ) -> Result<(), ResolveError> {
+        if self.limits.iter().all(|limit| limit.pricing.status_slot.is_none()) {
+            return Ok(());
+        }
+        let Scratch { route, calendars } = scratch;
+        let facts = self.facts_with_optional_route(request, context, route)?;
+        let mut cache = RequestCache::new(calendars);
+
+        for (index, limit) in (0..).zip(&self.limits).filter(|(index, _)| is_changed(*index)) {
+            let applies = match picked {
+                Some(picked) => picked.contains(&index),
+                None => !limit.chain.is_fallback && limit.scope.includes(&facts),
+            };
+            if applies
+                && !limit.pricing.is_zero_cost_check(&facts)
+                && let Err(ChargeError::Value(BadSlot { slot, problem })) =
+                    limit.charge(&facts, context, &mut cache)
+                && limit.mode_on_problem(problem, &facts, context) == Mode::Enforce
+            {
+                return Err(ResolveError::BadAttribute { limit: Some(index), slot, problem });
+            }
+        }
+        Ok(())
     }
 }
 

@@ -32,7 +32,8 @@ impl<'a> Amendment<'a> {
 
     /// Narrows the item's charges to the named limit, or completes the chains of a refund.
     ///
-    /// Fails if a refund would miss a total, or if the limit that paid cannot be determined.
+    /// Fails if a key is missing, if a refund would miss a total, or if the limit that paid cannot
+    /// be determined.
     #[inline(never)]
     pub(super) fn restrict_to_named_limit(
         &mut self,
@@ -47,6 +48,16 @@ impl<'a> Amendment<'a> {
             return Ok(());
         };
         let named = limit.map(|first| first..first.saturating_add(windows.into()));
+        if amend != Amend::AddCost && resolved.rule.is_none() {
+            let Inputs { parts, picked, .. } = &self.requests.inputs;
+            let picked = parts[part].picked.clone().map(|range| &picked[range]);
+            let is_changed = |index| named.as_ref().is_none_or(|named| named.contains(&index));
+            let missing = self.requests.item(self.index).with_request(None, |request| {
+                handle.require_metered_keys(picked, &is_changed, request, context, scratch).err()
+            });
+            missing.map_or(Ok(()), |error| Err(CheckError::Resolve(error)))?;
+        }
+
         let limits = &self.requests.limits[resolved.limits()];
         if resolved.is_unbilled
             && handle.limits().has_totals()

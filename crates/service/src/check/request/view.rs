@@ -11,7 +11,8 @@ use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::Timestamp;
 use tollkeeper_policy::maxima::SLOTS_MAX;
 use tollkeeper_policy::{
-    AccountAndTier, Handle, Limit, Request, RequestPart, Resolved, SkippedLimit, WhenUnavailable,
+    AccountAndTier, Handle, Limit, Request, RequestPart, ResolveError, Resolved, SkippedLimit,
+    ValueProblem, WhenUnavailable,
 };
 
 use crate::LoadedPolicy;
@@ -106,6 +107,18 @@ impl<'a> ItemView<'a> {
                 self.requests.inputs.with_part(part, visit);
             }
         }
+    }
+
+    /// Returns the attribute of a report that the operator should hear about, if any: one that
+    /// made the report skip a limit, or a free status that is not a number.
+    pub(in crate::check) fn unusable_report_attribute(self) -> Option<ResolveError> {
+        let Operation::Amend { part, .. } = self.stored().operation else { return None };
+        if let Some(skipped) = self.skipped_limits().first() {
+            return Some(skipped.error());
+        }
+        let status = self.requests.inputs.parts[part].resolved?.ok()?.free_status?;
+        let problem = ValueProblem::Invalid;
+        Some(ResolveError::BadAttribute { limit: Some(status.limit), slot: status.slot, problem })
     }
 
     /// Returns the limits that a report skipped. Empty for other items.

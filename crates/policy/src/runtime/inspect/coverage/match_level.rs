@@ -258,6 +258,9 @@ impl ObservedRequest<'_> {
         match limit.mode_for(facts, self.context) {
             Mode::Off if missing == 0 => MatchLevel::Off,
             _ if missing == 0 => self.match_amount(limit, reads),
+            _ if self.kind == SampleKind::Check && limit.only_meters(facts, self.context) => {
+                self.match_amount(limit, reads)
+            }
             // These denials have their own metric and warning.
             Mode::Enforce if !limit.scope.skip_missing => MatchLevel::DeniedForMissing(missing),
             _ => {

@@ -13,6 +13,7 @@ const TOKENS: &str =
 #[derive(Debug, PartialEq)]
 enum Outcome {
     Applied { charged: String, skipped: String },
+    FreeStatus { charged: String },
     Rejected(String),
 }
 
@@ -42,6 +43,9 @@ fn report(limits: &[&str], attributes: &[(&str, &str)]) -> Outcome {
         names.collect::<Vec<_>>().join(" ")
     };
     match handle.resolve_report(None, &request, &context, scratch, &mut charges, &mut indexes) {
+        Ok(report) if report.resolved.free_status.is_some() && report.skipped.is_empty() => {
+            Outcome::FreeStatus { charged: names(&indexes) }
+        }
         Ok(report) => {
             let skipped: Vec<u16> = report.skipped.iter().map(|skip| skip.limit).collect();
             assert_eq!(report.resolved.has_skipped, !skipped.is_empty());
@@ -90,14 +94,47 @@ fn a_missing_status_is_never_free_however_the_limit_reads_it() {
     }
 }
 
+/// Regression: a word left a gap in an exact total, although the table made it free.
 #[test]
-fn a_word_is_free_only_if_the_cost_table_has_words() {
-    let numbers = calls("charge = 'reported', cost.attr.status = { '2*' = 1, '*' = 0 }");
-    assert_eq!(with_status(&[&numbers, TOKENS], "$status"), applied("tokens", "calls"));
-    assert_eq!(with_status(&[&numbers], "$status"), applied("", "calls"));
+fn a_word_is_free_and_logged_if_every_other_status_is_free() {
+    let logged = |charged: &str| Outcome::FreeStatus { charged: charged.into() };
+    for options in [
+        "charge = 'reported', cost.attr.status = { '2*' = 1, '*' = 0 }",
+        "charge = 'reported', cost.range.status = { '200..299' = 1, '*' = 0 }",
+        "charge = 'reported', cost.route = { '/'.attr.status = { '200' = 1, '*' = 0 } }",
+        "charge = { status = '2*' }, cost.attr.status = { '201' = 2, '*' = 0 }",
+    ] {
+        let calls = calls(options);
+        assert_eq!(with_status(&[&calls, TOKENS], "timeout"), logged("tokens"), "{options}");
+        assert_eq!(with_status(&[&calls], "$status"), logged(""), "{options}");
+        assert_eq!(with_status(&[&calls], ""), applied("", "calls"), "{options}");
+    }
 
-    let words = numbers.replace("'*' = 0", "timeout = 0, '*' = 0");
+    let words = calls("charge = 'reported', cost.attr.status = { '2*' = 1, x = 0, '*' = 0 }");
     assert_eq!(with_status(&[&words, TOKENS], "timeout"), applied("tokens", ""));
+}
+
+#[test]
+fn a_word_is_skipped_if_the_cost_table_does_not_make_it_free() {
+    for options in [
+        "charge = 'reported', cost.range.status = { '500..' = 0, '*' = 1 }",
+        "charge = { status = '2*' }, cost.attr.status = { '204' = 0, '*' = 1 }",
+    ] {
+        let limits = [&calls(options), TOKENS];
+        assert_eq!(with_status(&limits, "timeout"), applied("tokens", "calls"), "{options}");
+    }
+
+    let cost = "cost.range.size = { '9..' = 5, '*'.attr.status = { '2*' = 1, '*' = 0 } }";
+    let limits = [&calls(&format!("charge = 'reported', {cost}")), TOKENS];
+    let attributes = [("account", "a"), ("status", "timeout"), ("size", "+10")];
+    assert_eq!(report(&limits, &attributes), applied("tokens", "calls"));
+}
+
+#[test]
+fn a_route_that_is_free_for_every_status_needs_no_status() {
+    let cost = "cost.route = { '/' = 0, '*'.attr.status = { '2*' = 1, '*' = 0 } }";
+    let limits = [&calls(&format!("charge = 'reported', {cost}")), TOKENS];
+    assert_eq!(report(&limits, &[("account", "a")]), applied("tokens", ""));
 }
 
 #[test]
