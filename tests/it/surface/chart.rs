@@ -1,5 +1,6 @@
 //! Tests that the Helm chart keeps every value of its released versions. Each release's
-//! `values.yaml` is stored next to its `surface.txt`.
+//! `values.yaml` is stored next to its `surface.txt`. Also tests that the chart's versions follow
+//! the binary's.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -37,5 +38,15 @@ fn no_value_of_a_released_chart_is_gone() {
         assert!(released.contains("podMonitor.secret"), "{released:?}");
         let removed: Vec<&String> = released.difference(&today).collect();
         assert!(removed.is_empty(), "gone since {release}: {removed:?}");
+    }
+}
+
+/// Regression: release 0.6.0 had a chart of version 0.5.0.
+#[test]
+fn the_chart_has_the_version_of_the_binary() {
+    let chart = include_str!("../../../deploy/helm/Chart.yaml");
+    for key in ["version: ", "appVersion: "] {
+        let value = chart.lines().find_map(|line| line.strip_prefix(key)).expect(key);
+        assert_eq!(value.trim_matches('"'), env!("CARGO_PKG_VERSION"), "{key}in Chart.yaml");
     }
 }
