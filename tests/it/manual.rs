@@ -392,7 +392,8 @@ fn the_links_of_releases_still_lead_somewhere() {
     let listed = concat!(
         include_str!("../fixtures/releases/7aae892/links.txt"),
         include_str!("../fixtures/releases/18acff6/links.txt"),
-        include_str!("../fixtures/releases/c0dd18d/links.txt")
+        include_str!("../fixtures/releases/c0dd18d/links.txt"),
+        include_str!("../fixtures/releases/99ff5d5b/links.txt")
     );
     for link in links.split(' ').chain(listed.lines()) {
         assert!(leads_somewhere("docs/README.md", link), "{link}");

@@ -27,7 +27,7 @@ const REDIS_PREFIXES: &str = "Redis error prefix";
 ///
 /// Most of these names are written out in several places. A rename in one place leaves the old name
 /// in the others, and shows only as a new name. So new names must be declared here.
-const UNRELEASED: &[&str] = &["Redis error prefix: MOVED"];
+const UNRELEASED: &[&str] = &[];
 
 /// Upper-case words that start a string in a Redis module, but not a reply.
 const NOT_REDIS_PREFIXES: [&str; 2] = ["JSON", "_VERSION"];
@@ -51,6 +51,8 @@ const TABLES: &[(&str, &str, &str)] = &[
     ("retry kind in commands", "", "on_others"),
     ("policy diff change", "", "added removed"),
     ("policy diff counters", "", "kept gone"),
+    ("policy watch outcome", "", "passed inconclusive"),
+    ("policy watch outcome", "", "rolled_back"),
     ("log inspect outcome", "node", "waited ignored"),
     ("log inspect decision", "node", "allow deny"),
     ("totals column", "", "units meter"),
@@ -102,6 +104,7 @@ fn compiled_enumerations() -> Vec<(&'static str, Names)> {
         ("decision path", serialized_variants::<DecisionPathLabel>()),
         ("batch row effect", serialized_variants::<admin::bodies::Effect>()),
         ("capacity forecast", serialized_variants::<Forecast>()),
+        ("replication stage", serialized_variants::<admin::bodies::StageKind>()),
         ("top span", serialized_variants::<Lookback>()),
     ]
 }

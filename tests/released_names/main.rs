@@ -25,7 +25,7 @@ use modules::Module;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
-const RELEASES: [&str; 1] = ["c0dd18d"];
+const RELEASES: [&str; 2] = ["c0dd18d", "99ff5d5b"];
 
 /// The modules of all shipped crates, without test code.
 static PRODUCT: LazyLock<Vec<Module>> = LazyLock::new(|| {
