@@ -8,6 +8,7 @@ mod format_4;
 mod format_5;
 mod format_6;
 mod format_7;
+mod format_8;
 mod history;
 mod record;
 mod scenario;
@@ -38,15 +39,16 @@ const THIRD: &str = "4a8c29b";
 const FOURTH: &str = "7aae892";
 const FIFTH: &str = "18acff6";
 const SIXTH: &str = "c0dd18d";
+const SEVENTH: &str = "99ff5d5b";
 const RESP: [&str; 2] = ["--resp", "127.0.0.1:0"];
 
 /// The file in which a node of format 7 reserves disk space for its deferred writes, and its size.
 const DEFERRED_WRITES_RESERVE: &str = "debts-reserve";
 const DEFERRED_WRITES_RESERVE_BYTES: u64 = 256 << 10;
 
-/// Each release, and its data format.
-pub(crate) const RELEASES: [(&str, u8); 6] =
-    [(FIRST, 2), (SECOND, 3), (THIRD, 4), (FOURTH, 5), (FIFTH, 6), (SIXTH, 7)];
+/// Each release, and its newest data format.
+pub(crate) const RELEASES: [(&str, u8); 7] =
+    [(FIRST, 2), (SECOND, 3), (THIRD, 4), (FOURTH, 5), (FIFTH, 6), (SIXTH, 7), (SEVENTH, 8)];
 
 /// The binary of the release that has this data format. `TOLLKEEPER_TEST_FORMAT_3` is the path of that
 /// of format 3, and so on. Without the variable, this prints that the test is skipped.
@@ -124,6 +126,9 @@ impl Stored {
         if self.format > 6 {
             format_7::assert_values(daemon, &self.recorded[place]);
         }
+        if self.format > 7 {
+            format_8::assert_values(daemon, &self.recorded[place]);
+        }
         if self.recorded[place]["before_skip"].is_object() {
             match self.format {
                 5 => format_5::assert_once(daemon, "values after the skip, in format 5 only"),
@@ -148,6 +153,9 @@ impl Stored {
         }
         if self.format > 6 {
             format_7::assert_ends(daemon, &self.recorded[place]);
+        }
+        if self.format > 7 {
+            format_8::assert_ends(daemon);
         }
     }
 
@@ -181,6 +189,9 @@ impl Stored {
         }
         if self.format > 6 {
             format_7::run(binary(), &daemon, "values late");
+        }
+        if self.format > 7 {
+            format_8::assert_history(&daemon, &self.recorded["single"]["late_policy_history"]);
         }
         daemon
     }
@@ -219,7 +230,9 @@ impl Stored {
             assert_eq!(members(&fleet), recorded["members"]);
             format_5::assert_rounds(fleet.node(2), "values of the directory", recorded);
             // Only format 6 records a gap for a node that is replaced after a graceful shutdown.
-            match self.format == 6 && recorded["had_outage"] == true {
+            // From format 8 on, a member has died.
+            let has_replacement_gap = self.format == 6 && recorded["had_outage"] == true;
+            match has_replacement_gap || recorded["failures"].is_object() {
                 true => format_6::run_once(binary(), fleet.node(2), "values after the outage"),
                 false => format_5::assert_once(fleet.node(2), "values of the cluster"),
             }
@@ -360,6 +373,8 @@ fn backups_and_snapshots_of_each_release_are_restored() {
         (FIFTH, "cluster.backup", "cluster"),
         (SIXTH, "single.backup", "single"),
         (SIXTH, "cluster.backup", "cluster"),
+        (SEVENTH, "single.backup", "single"),
+        (SEVENTH, "cluster.backup", "cluster"),
     ];
     for (release, file, place) in files {
         let stored = Stored::for_release(release, "restore");
@@ -372,7 +387,7 @@ fn backups_and_snapshots_of_each_release_are_restored() {
 
 #[test]
 fn the_notices_that_a_release_could_not_deliver_are_delivered() {
-    for release in [THIRD, FOURTH, FIFTH, SIXTH] {
+    for release in [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH] {
         let stored = Stored::for_release(release, "notices");
         let mut serve = stored.serve_command("single");
         let receiver = add_webhook(&mut serve, &stored.directory);

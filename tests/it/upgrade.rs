@@ -4,7 +4,7 @@ mod credits;
 mod holds;
 mod load;
 mod plans;
-mod refunds;
+pub(crate) mod refunds;
 mod sessions;
 
 use serde_json::Value;
@@ -43,9 +43,15 @@ fn a_cluster_of_format_6_is_upgraded_node_by_node_and_back() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_cluster_of_format_7_is_upgraded_node_by_node_and_back() {
     upgrade_and_downgrade(7);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn a_cluster_of_format_8_is_upgraded_node_by_node_and_back() {
+    upgrade_and_downgrade(8);
 }
 
 /// Under load, two nodes are upgraded and rolled back, and then all three are upgraded. Both builds
@@ -128,9 +134,15 @@ fn a_cluster_that_mixes_format_6_with_this_build_has_equal_hashes_under_load() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_cluster_that_mixes_format_7_with_this_build_has_equal_hashes_under_load() {
     compare_hashes(7);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn a_cluster_that_mixes_format_8_with_this_build_has_equal_hashes_under_load() {
+    compare_hashes(8);
 }
 
 /// Each build leads while the nodes compare their hashes. Before that all nodes are killed, so that shares
@@ -194,9 +206,15 @@ fn an_empty_node_replaces_itself_in_a_cluster_that_mixes_format_6_with_this_buil
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn an_empty_node_replaces_itself_in_a_cluster_that_mixes_format_7_with_this_build() {
     replace_empty_node(7);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn an_empty_node_replaces_itself_in_a_cluster_that_mixes_format_8_with_this_build() {
+    replace_empty_node(8);
 }
 
 /// A pod may lose its volume during an upgrade. The empty node runs one build, and the leader the other.

@@ -12,7 +12,7 @@ use tollkeeper_testkit::{
     Daemon, Directory, Fleet, StartingDaemon, binary, command_for, eventually, http,
 };
 
-use super::{FIFTH, FOURTH, RELEASES, RESP, SIXTH, Stored, binary_of_format, format_of};
+use super::{FIFTH, FOURTH, RELEASES, RESP, SEVENTH, SIXTH, Stored, binary_of_format, format_of};
 
 /// How the releases from 0.3.0 on begin the file `applied-policy` if they run without `--policy`.
 const WITHOUT_FILES: [u8; 8] = 0x84f0_0053_f338_ebb9_u64.to_le_bytes();
@@ -55,7 +55,7 @@ fn old_programs() -> impl Iterator<Item = String> {
 /// Single nodes of earlier releases had no `policy apply`.
 #[test]
 fn the_applied_policy_in_the_data_of_a_release_stays_until_the_node_gets_files() {
-    for release in [FOURTH, FIFTH, SIXTH] {
+    for release in [FOURTH, FIFTH, SIXTH, SEVENTH] {
         let stored = Stored::for_release(release, "built-in");
         let file = stored.path("single/applied-policy");
         // The fixtures were recorded with `--policy`.
@@ -76,7 +76,9 @@ fn the_applied_policy_in_the_data_of_a_release_stays_until_the_node_gets_files()
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
 fn an_applied_policy_outlasts_an_upgrade_and_a_downgrade() {
-    for old in [FOURTH, FIFTH, SIXTH].map(format_of).into_iter().filter_map(binary_of_format) {
+    for old in
+        [FOURTH, FIFTH, SIXTH, SEVENTH].map(format_of).into_iter().filter_map(binary_of_format)
+    {
         let directory = Directory::new("built-in-applied");
         let mut applied = None;
 

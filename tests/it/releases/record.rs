@@ -4,7 +4,7 @@
 //! variable for its data format, and run:
 //!
 //! ```sh
-//! TOLLKEEPER_TEST_FORMAT_7=BINARY TOLLKEEPER_TEST_RECORD=COMMIT \
+//! TOLLKEEPER_TEST_FORMAT_8=BINARY TOLLKEEPER_TEST_RECORD=COMMIT \
 //!     cargo test --test it releases::record::what_a_release -- --ignored
 //! ```
 //!
@@ -27,7 +27,7 @@ use super::{
     FIXTURES, RESP, Stored, add_webhook, binary_of_format, files, fleet_of, format_of, history,
     members,
 };
-use super::{format_5, format_6, format_7};
+use super::{format_5, format_6, format_7, format_8};
 
 /// By how many seconds the clock is ahead while fixtures are recorded.
 const AHEAD: i64 = 20_000 * 86_400;
@@ -47,7 +47,7 @@ const BUSY: u64 = 1_000_000;
 #[ignore = "needs the program of a release; .ci/run runs it"]
 fn what_a_release_stores_today_opens_whole() {
     let fixture = std::env::var("TOLLKEEPER_TEST_RECORD").ok();
-    for format in fixture.as_deref().map_or((3..=7).collect(), |release| vec![format_of(release)]) {
+    for format in fixture.as_deref().map_or((3..=8).collect(), |release| vec![format_of(release)]) {
         let Some(binary) = binary_of_format(format) else { continue };
         let recording = Recording::new(Release { binary, format }, "recorded");
         let recording = Recording { is_fixture: fixture.is_some(), ..recording };
@@ -81,9 +81,15 @@ fn a_single_node_goes_back_to_format_6_with_all_but_grants_and_holds() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_single_node_goes_back_to_format_7_with_every_kind_of_state() {
     downgrade_to(7);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn a_single_node_goes_back_to_format_8_with_every_kind_of_state() {
+    downgrade_to(8);
 }
 
 /// This build stores all that it can in a release's format. The release opens the directory, and restores
@@ -199,6 +205,9 @@ impl Recording {
 
     fn end_single_node(&self, daemon: &Daemon, recorded: &mut Value) {
         let Self { release, out, .. } = self;
+        if release.format > 7 {
+            format_8::store(&release.binary, daemon);
+        }
         if release.format > 6 {
             format_7::store(&release.binary, daemon, recorded);
             out.write("policy.toml", &(policy(release.format) + &format_7::filler_apis()));
@@ -234,6 +243,9 @@ impl Recording {
             format_7::run(&release.binary, daemon, "store late");
             format_7::give_up_balances(daemon);
         }
+        if release.format > 7 {
+            recorded["late_policy_history"] = format_8::read_history(daemon);
+        }
         let low_balances = usize::from(release.stores_credits());
         until("the notices are saved", || {
             let notices = fs::read_to_string(out.0.join("single/notices.jsonl"));
@@ -254,8 +266,12 @@ impl Recording {
         apply(daemon, &(own + format_5::APPLIED_API));
     }
 
-    /// After a write-off, these charges leave a bucket that has paid it, and closed counters.
+    /// After a write-off, these charges leave a bucket that has paid it, and closed counters. Also
+    /// records the policy history that the backup will have.
     fn charge_last(&self, daemon: &Daemon, recorded: &mut Value) {
+        if self.release.format > 7 {
+            recorded["policy_history"] = format_8::read_history(daemon);
+        }
         self.release.run_client(
             daemon,
             &["check", "more", "/busy", "user=busy", "--cost", &BUSY.to_string()],
@@ -301,7 +317,7 @@ impl Recording {
         }
         let mut recorded = json!({});
         if self.has_wall_step() {
-            recorded["before_skip"] = self.init_with_downtime(&mut fleet);
+            self.init_with_downtime(&mut fleet, &mut recorded);
             recorded["had_partition"] = json!(release.format > 6);
         } else {
             fleet.init(3);
@@ -346,8 +362,8 @@ impl Recording {
         recorded
     }
 
-    /// Creates the cluster, and keeps it down for three days. Returns the times of the charges before that.
-    fn init_with_downtime(&self, fleet: &mut Fleet) -> Value {
+    /// Creates the cluster, and keeps it down for three days. Records the times of the charges before that.
+    fn init_with_downtime(&self, fleet: &mut Fleet, recorded: &mut Value) {
         let whole = policy(self.release.format);
         // The downtime would write off all holders.
         fleet.directory.write("policy.toml", &whole.replace("answer = \"memory\"", ""));
@@ -369,12 +385,18 @@ impl Recording {
         fleet.restart(&[0, 1, 2]);
         fleet.await_ready();
         format_5::store_after_wall_step(fleet.node(0), &before);
+        recorded["before_skip"] = before;
+        if self.release.format > 7 {
+            recorded["failures"] = format_8::live_through(fleet, AHEAD);
+        }
         apply(fleet.node(0), &whole);
-        before
     }
 
     fn end_cluster(&self, fleet: &mut Fleet, recorded: &mut Value) {
         let format = self.release.format;
+        if format > 7 {
+            format_8::store(&self.release.binary, fleet.node(1));
+        }
         if format > 6 {
             format_7::store(&self.release.binary, fleet.node(1), recorded);
             format_7::give_up_balances(fleet.node(1));

@@ -12,7 +12,7 @@ use tollkeeper_protocol::client::{Answer, CheckArgs};
 use tollkeeper_protocol::request::RequestId;
 use tollkeeper_testkit::{Daemon, WAIT_TIMEOUT, binary, command_for, connect, run};
 
-use super::{format_4, format_5, format_6, format_7};
+use super::{format_4, format_5, format_6, format_7, format_8};
 
 const POLICY: &str = include_str!("../../fixtures/releases/policy.toml");
 pub(super) const ROUNDS: [&str; 2] = ["ada", "bob"];
@@ -36,7 +36,8 @@ pub(super) fn policy(format: u8) -> String {
             [POLICY, format_6::POLICY, format_5::POLICY, format_4::POLICY, format_5::RETIRED_LIMIT]
                 .concat()
         }
-        _ => [POLICY, format_7::POLICY, &policy(6)[POLICY.len()..]].concat(),
+        7 => [POLICY, format_7::POLICY, &policy(6)[POLICY.len()..]].concat(),
+        _ => [POLICY, format_8::POLICY, &policy(7)[POLICY.len()..]].concat(),
     }
 }
 

@@ -19,11 +19,15 @@ const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 
 /// Fields whose type or content depends on timing.
 const TIMED: &str = "alarms clock_lead_seconds forecast hashes state_hash state_hash_at trouble \
-                     committed purged purged_index problem at_most_ns";
+                     committed purged purged_index problem at_most_ns dominant dominant_recent \
+                     recent_ns";
+
+/// The maps in a traffic report. Their keys depend on which requests were recent or sampled.
+const TRAFFIC_MAPS: &str = "apis attributes nodes";
 
 /// Fields whose values are words that programs compare.
 const ENUMERATED: &str =
-    "by change code counters decision direction effect kind mode outcome retry role what";
+    "by change code counters decision direction effect kind mode outcome retry role watch what";
 
 /// Labels whose values are not defined by the binary.
 const FREE_LABELS: &str = "api attribute build le limit node origin peer rule version";
@@ -78,11 +82,14 @@ pub(super) fn observe(binary: &str, known: &Surface) -> (Surface, String) {
     if format > 4 {
         user.lose_nodes();
     }
+    if format > 7 {
+        user.lose_preferred_node();
+    }
     (user.found, user.refusals)
 }
 
-/// Writes `newest.toml`, with all parts that the binary accepts. Returns the data format of the
-/// last part.
+/// Writes `newest.toml`, with all parts that the binary accepts. Returns the binary's data
+/// format.
 fn write_newest_policy(binary: &str, directory: &Directory) -> u8 {
     let mut policy = file("policy.toml");
     let mut format = 3;
@@ -95,13 +102,18 @@ fn write_newest_policy(binary: &str, directory: &Directory) -> u8 {
         policy = longer;
         format = next;
     }
+    // Format 8 added no policy language, but came with the policy history.
+    if run(&mut command_for(binary, ["policy", "history", "--help"])).code == 0 {
+        policy += &file("format-8.toml");
+        format = 8;
+    }
     directory.write("newest.toml", &policy);
     format
 }
 
 struct User<'a> {
     binary: &'a str,
-    /// The last data format whose policy the binary accepts.
+    /// The binary's newest data format.
     format: u8,
     directory: PathBuf,
     /// What headings say about the server.
@@ -182,6 +194,9 @@ impl User<'_> {
             self.use_other_node(flags, "no data");
             self.use_other_node("--data restored-credits", "restored");
         }
+        if self.format > 7 {
+            self.use_node_of_format_8();
+        }
         self.probe_token_variable();
         self.inspect_snapshots();
 
@@ -198,6 +213,17 @@ impl User<'_> {
             self.steps(&section("no credits"));
         }
         self.steps(&section("principals"));
+    }
+
+    /// The limit `own` has no counter per account, so a search by account cannot cover its denial.
+    fn use_node_of_format_8(&mut self) {
+        self.steps(&section("node 8"));
+        self.await_latencies(&["/busiest/0"]);
+        self.steps("check | paid /own token=t1 account=p1 --cost 101");
+        let search =
+            r#"admin POST /v1/history/denials {"api":"paid","attributes":{"account":"p1"}}"#;
+        self.await_answer(search, |list| has_parts(list, &["/unsearched/0"]));
+        self.use_other_node("", "policy history");
     }
 
     /// The steps disable a limit with `keep`. The resulting gap may appear in the totals after a
@@ -406,6 +432,48 @@ impl User<'_> {
             answer["local"] == true && answer["error"]["code"] == "NO_QUORUM"
         });
         self.steps(&section("alone"));
+    }
+
+    /// The node with the highest priority dies, and is removed from a cluster that keeps totals.
+    fn lose_preferred_node(&mut self) {
+        let mut fleet = self.plan("surface-preferred", 3);
+        fleet.policy = self.directory.join("newest.toml").display().to_string();
+        fleet.flags.push("--leader-priorities=3=10".to_owned());
+        let starting = [0, 1, 2].map(|node| fleet.start(node));
+        let members = [0, 1, 2].map(|node| format!("--member {}", fleet.member_arg(node)));
+        self.switch_to(&fleet, 0);
+        self.await_answer(&format!("cluster init | {}", members.join(" ")), |_| true);
+        fleet.nodes = starting.map(|node| Some(node.wait_ready())).into();
+        fleet.await_ready();
+        let has_round_trip = |top: &Value| {
+            let mut rows = top["stages"]["rows"].as_array().into_iter().flatten();
+            rows.any(|row| row["peer"].is_u64()) && has_parts(top, &["/busiest/0"])
+        };
+        for step in TOP_STEPS {
+            self.await_answer_under_load(step, has_round_trip);
+        }
+
+        fleet.kill(2);
+        for step in ["admin GET /v1/cluster", "admin POST /v1/cluster/clock {}", "cluster status |"]
+        {
+            self.await_leader_answer(&fleet, step, "/priority_transfer/problem");
+        }
+        self.steps(&section("preferred node down"));
+        for step in [r#"admin POST /v1/cluster/transfer {"node":1}"#, "cluster transfer | 1"] {
+            self.await_leader_answer(&fleet, step, "/priorities_suspended_seconds");
+        }
+        for step in section("dead node").lines().filter(|line| !line.starts_with('#')) {
+            self.await_leader_answer(&fleet, step, "/gap");
+        }
+    }
+
+    /// Repeats a step at the current leader until its response has `part`.
+    fn await_leader_answer(&mut self, fleet: &Fleet, step: &str, part: &str) {
+        eventually(|| {
+            self.switch_to(fleet, fleet.leader());
+            let now = tollkeeper::policy::format_time(tollkeeper::clock::wall_now());
+            self.try_answer(&step.replace("$now", &now), |answer| has_parts(answer, &[part]))
+        });
     }
 
     fn plan(&self, name: &str, count: usize) -> Fleet {
@@ -617,8 +685,11 @@ fn is_among(words: &str, word: &str) -> bool {
 /// Records the path and type of `value`, and recursively of its contents.
 fn record_fields(found: &mut Surface, heading: &str, path: &str, value: &Value) {
     let field = path.rsplit('.').next().unwrap();
-    let inner =
-        |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
+    let has_timed_keys = heading.ends_with("/v1/policy/traffic") && is_among(TRAFFIC_MAPS, field);
+    let inner = |name: &str| {
+        let name = if has_timed_keys { "*" } else { name };
+        if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") }
+    };
     let kind = match value {
         _ if is_among(TIMED, field) => "any",
         Value::Null => "any",
