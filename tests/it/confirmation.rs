@@ -139,7 +139,7 @@ fn a_check_right_after_an_upgrade_is_billed_under_the_new_plan() {
 }
 
 #[test]
-#[ignore = "takes seconds; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn members_of_release_0_5_0_confirm_changes_but_prevent_a_time_of_death() {
     let Some(old) = binary_of_format(7) else { return };
     avoid_midnight();

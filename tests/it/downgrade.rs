@@ -8,6 +8,7 @@
 //! | 7aae892 | 5 |
 //! | 18acff6 | 6 |
 //! | c0dd18d | 7 |
+//! | 99ff5d5b | 8 |
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -198,9 +199,15 @@ fn format_6_takes_backups_restores_them_and_opens_all() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn format_7_takes_backups_restores_them_and_opens_all() {
     assert_opens_all(7);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn format_8_takes_backups_restores_them_and_opens_all() {
+    assert_opens_all(8);
 }
 
 fn assert_opens_all(format: u8) {
@@ -237,12 +244,23 @@ fn format_6_refuses_holds_and_grants_by_the_version_and_changes_nothing() {
     assert_refuses(6, 7, &sold, |daemon| daemon.admin_command(&grant).assert_success());
 }
 
-/// A hold and a grant need format 7, and no later one.
+#[test]
+#[ignore = "needs the program of a release; .ci/long runs it"]
+fn format_7_opens_holds_and_grants_and_restores_them() {
+    assert_opens_holds_and_grants(7);
+}
+
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
-fn format_7_opens_holds_and_grants_and_restores_them() {
-    let Some(old) = binary_of_format(7) else { return };
-    let Stored { directory, data, backup } = store("going-back-holds", CASES[0].0, binary());
+fn format_8_opens_holds_and_grants_and_restores_them() {
+    assert_opens_holds_and_grants(8);
+}
+
+/// A hold and a grant need format 7, and no later one.
+fn assert_opens_holds_and_grants(format: u8) {
+    let Some(old) = binary_of_format(format) else { return };
+    let name = format!("going-back-holds-{format}");
+    let Stored { directory, data, backup } = store(&name, CASES[0].0, binary());
     let policy = directory.write("next.toml", &format!("{POLICY}{SOLD}"));
     let daemon = serve(binary(), &data, &policy, &[]).unwrap();
     let grant = ["credits", "grant", "sold.credits", "user=ann", "5", "--id", "order-1"];

@@ -349,7 +349,7 @@ fn beside_format_6_a_cluster_takes_exactly_what_that_release_knows() {
 /// The release leads, so it must read each change as this build has written it. Features of later formats
 /// must wait for the upgrade of its node.
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn beside_format_7_a_cluster_takes_exactly_what_that_release_knows() {
     let Some(old) = binary_of_format(7) else { return };
     let mut fleet = start_beside("features-7", &old);
@@ -368,6 +368,24 @@ fn beside_format_7_a_cluster_takes_exactly_what_that_release_knows() {
         use_feature(&fleet, 0, feature);
     }
     assert_cannot_join(&mut fleet, old);
+}
+
+/// This build adds no data format, so the release can lead with all features, and can join later.
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn beside_format_8_a_cluster_takes_every_feature() {
+    let Some(old) = binary_of_format(8) else { return };
+    let mut fleet = start_beside("features-8", &old);
+    assert_table_is_true(&fleet, &old, 8);
+    await_format(&fleet, 8);
+    fleet.make_leader(2);
+    assert_takes_up_to(&fleet, LATEST_FORMAT);
+    fleet.assert_tables_are_equal();
+
+    upgrade_third(&mut fleet);
+    fleet.binaries[3] = old;
+    fleet.join(3);
+    fleet.assert_tables_are_equal();
 }
 
 /// The older node is up, then down, then upgraded and down. At last another older node is to be added.

@@ -55,10 +55,17 @@ fn a_new_limit_inherits_nothing_with_its_number() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn numbers_that_format_7_has_reused_survive_an_upgrade() {
     let Some(old) = binary_of_format(7) else { return };
     reuse_numbers("numbers-7", &old);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn numbers_that_format_8_has_reused_survive_an_upgrade() {
+    let Some(old) = binary_of_format(8) else { return };
+    reuse_numbers("numbers-8", &old);
 }
 
 /// A cluster of `first_binary` reuses a number. Then two of its nodes restart with this build.

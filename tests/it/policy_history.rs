@@ -392,7 +392,7 @@ fn a_watch_notices_a_missing_api_and_missing_traffic() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_mixed_cluster_applies_policies_and_starts_its_history_after_the_upgrade() {
     let Some(old) = binary_of_format(7) else { return };
     let mut fleet = Fleet::plan("policy-history-mixed", &policy(1000, "user"), 3);
@@ -441,6 +441,28 @@ fn a_mixed_cluster_applies_policies_and_starts_its_history_after_the_upgrade() {
 
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
+fn nodes_of_format_8_and_of_this_build_share_one_history() {
+    let Some(old) = binary_of_format(8) else { return };
+    let mut fleet = Fleet::plan("policy-history-format-8", &policy(1000, "user"), 3);
+    fleet.binaries[2] = old;
+    let fleet = fleet.with_long_election_timeout().started(3);
+    let admins: Vec<SocketAddr> = fleet.node_addresses.iter().map(|node| node.admin).collect();
+    let is_enabled =
+        |at: &SocketAddr| http::get(*at, "/v1/policy/history").json()["disabled"].is_null();
+    until("the history is enabled", || admins.iter().all(is_enabled));
+
+    // Each build leads while the other receives the commands.
+    for (leader, node, quota) in [(2, 0, 20), (0, 2, 30)] {
+        fleet.make_leader(leader);
+        apply(admins[node], &fleet.directory, quota, &[]).assert_success();
+        policy_command(admins[node], &["rollback"]).assert_success();
+    }
+    assert_eq!(quotas(admins[2]), [(5, 1000), (4, 30), (3, 1000), (2, 20), (1, 1000)]);
+    until("all nodes agree", || admins.iter().all(|at| history(*at) == history(admins[2])));
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_standalone_history_does_not_prevent_a_downgrade() {
     let Some(old) = binary_of_format(7) else { return };
     let directory = Directory::new("policy-history-downgrade");

@@ -56,9 +56,15 @@ fn a_single_node_keeps_the_counts_of_format_6() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_single_node_keeps_the_counts_of_format_7() {
     upgrade_single_node(7);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn a_single_node_keeps_the_counts_of_format_8() {
+    upgrade_single_node(8);
 }
 
 #[test]
@@ -86,9 +92,15 @@ fn a_cluster_of_format_6_keeps_its_counts_and_runs_lua_throughout() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_cluster_of_format_7_keeps_its_counts_and_runs_lua_throughout() {
     upgrade_cluster(7);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn a_cluster_of_format_8_keeps_its_counts_and_runs_lua_throughout() {
+    upgrade_cluster(8);
 }
 
 fn upgrade_single_node(format: u8) {

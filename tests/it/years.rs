@@ -65,7 +65,7 @@ fn a_node_of_thirty_years_keeps_its_buckets_across_restarts_and_changes_of_quota
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
 fn a_bucket_that_a_release_has_stored_keeps_its_units() {
-    [3, 4, 5, 6, 7]
+    [3, 4, 5, 6, 7, 8]
         .into_iter()
         .filter_map(binary_of_format)
         .for_each(|old| assert_keeps_its_units(&old));

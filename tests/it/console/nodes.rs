@@ -85,10 +85,21 @@ fn a_node_shows_the_decision_paths_of_the_others_and_invents_nothing_for_a_dead_
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn nodes_of_format_7_and_of_this_build_show_each_others_details() {
-    let Some(old) = binary_of_format(7) else { return };
-    let mut fleet = Fleet::plan("console-format-7", POLICY, 3).with_long_election_timeout();
+    assert_details_are_shown(7, "0.5.0");
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn nodes_of_format_8_and_of_this_build_show_each_others_details() {
+    assert_details_are_shown(8, "0.6.0");
+}
+
+fn assert_details_are_shown(format: u8, version: &str) {
+    let Some(old) = binary_of_format(format) else { return };
+    let name = format!("console-format-{format}");
+    let mut fleet = Fleet::plan(&name, POLICY, 3).with_long_election_timeout();
     fleet.binaries[1..].fill(old);
     let fleet = fleet.started(3);
 
@@ -98,7 +109,7 @@ fn nodes_of_format_7_and_of_this_build_show_each_others_details() {
             let text = fleet.admin_command(node, &["top"]).assert_success().stdout;
             let nodes = text.split("\n\n").find(|table| table.starts_with("Nodes\n"));
             let count = |version| nodes.map_or(0, |table| table.matches(version).count());
-            let versions = ["0.5.0", VERSION].map(count);
+            let versions = [version, VERSION].map(count);
             (versions == [2, 1]).then_some(()).ok_or(text)
         });
     }

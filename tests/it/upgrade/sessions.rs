@@ -171,11 +171,22 @@ fn assert_same(found: &[Seen], expected: &[Seen]) {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_cluster_deduplicates_within_a_batch_as_format_7_does() {
-    let Some(old) = binary_of_format(7) else { return };
+    compare_clusters(7);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn a_cluster_deduplicates_within_a_batch_as_format_8_does() {
+    compare_clusters(8);
+}
+
+fn compare_clusters(format: u8) {
+    let Some(old) = binary_of_format(format) else { return };
     let [found, expected] = [binary(), &old].map(|binary| {
-        let mut fleet = Fleet::plan("upgrade-sessions", POLICY, 1).with_long_election_timeout();
+        let name = format!("upgrade-sessions-{format}");
+        let mut fleet = Fleet::plan(&name, POLICY, 1).with_long_election_timeout();
         fleet.binaries.fill(binary.to_owned());
         fleet.init(1);
         let mut sender = Sender::new();
@@ -186,12 +197,22 @@ fn a_cluster_deduplicates_within_a_batch_as_format_7_does() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_standalone_node_deduplicates_across_snapshots_as_format_7_does() {
-    let Some(old) = binary_of_format(7) else { return };
+    compare_standalone_nodes(7);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn a_standalone_node_deduplicates_across_snapshots_as_format_8_does() {
+    compare_standalone_nodes(8);
+}
+
+fn compare_standalone_nodes(format: u8) {
+    let Some(old) = binary_of_format(format) else { return };
     let (old, new) = (old.as_str(), binary());
     let [found, expected] = [[old, new, new, old], [old; 4]].map(|binaries| {
-        let directory = Directory::new("upgrade-sessions-standalone");
+        let directory = Directory::new(&format!("upgrade-sessions-standalone-{format}"));
         let policy = directory.write("policy.toml", POLICY);
         let mut sender = Sender::new();
         for binary in binaries {
