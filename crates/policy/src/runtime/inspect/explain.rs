@@ -203,14 +203,12 @@ impl Handle {
             Ok(None) if limit.pricing.is_zero_cost_check(facts) => {
                 Applicability::Skipped("the request is free".to_owned())
             }
-            Ok(None) if limit.only_meters(facts, context) => Applicability::Skipped(
-                "the quota is unlimited, so only a report needs the attributes".to_owned(),
-            ),
             Ok(None) => Applicability::NoValue,
             Err(ChargeError::CostTooLarge(_)) => Applicability::CostTooLarge,
             Err(ChargeError::Value(BadSlot { slot, problem })) => {
                 let description = self.describe_problem(slot, problem);
-                let is_enforced = limit.mode_on_problem(problem, facts, context) == Mode::Enforce;
+                let is_enforced = limit.mode_on_problem(problem, facts, context) == Mode::Enforce
+                    && !limit.is_optional_for_check(problem, facts, context);
                 let only_ends_chain = limit.chain.is_fallback && problem == ValueProblem::Missing;
                 if is_enforced && !only_ends_chain {
                     Applicability::MissingAttribute(description)

@@ -184,15 +184,16 @@ impl Handle {
                 Ok(None) => {
                     // A limit that is off or free still counts as a match. Otherwise its tables
                     // exclude the request.
-                    resolved.unmatched = resolved.unmatched
-                        && limit.mode != Mode::Off
-                        && !limit.pricing.is_zero_cost_check(&facts)
-                        && !limit.only_meters(&facts, context);
+                    resolved.unmatched &=
+                        limit.mode != Mode::Off && !limit.pricing.is_zero_cost_check(&facts);
                     resolved.is_unbilled |= limit.may_miss_totals(&facts, context);
                     continue;
                 }
                 Err(ChargeError::Value(bad)) => {
                     resolved.unmatched = false;
+                    if limit.is_optional_for_check(bad.problem, &facts, context) {
+                        continue;
+                    }
                     let unusable =
                         handle_unusable_value(limit, index as u16, bad, &facts, context)?;
                     resolved.unusable_attribute = resolved.unusable_attribute.or(unusable);
@@ -275,6 +276,8 @@ impl Handle {
                     limits.push(index);
                 }
                 Ok(None) => resolved.is_unbilled |= limit.may_miss_totals(&facts, context),
+                Err(ChargeError::Value(bad))
+                    if limit.is_optional_for_check(bad.problem, &facts, context) => {}
                 Err(error) => {
                     let unusable = handle_charge_error(limit, index, error, &facts, context)?;
                     resolved.unusable_attribute = resolved.unusable_attribute.or(unusable);

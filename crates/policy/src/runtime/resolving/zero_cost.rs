@@ -53,22 +53,22 @@ impl Limit {
                 }))
             }
             Err(ChargeError::Value(_)) if self.pricing.is_zero_cost_check(facts) => Ok(None),
-            Err(ChargeError::Value(BadSlot { problem: ValueProblem::Missing, .. }))
-                if self.only_meters(facts, context) =>
-            {
-                Ok(None)
-            }
             other => other,
         }
     }
 
-    /// Returns whether a check costs nothing without its status, and the quota is unlimited
-    /// whatever the missing parts of the key are.
+    /// Returns whether a check may leave this limit out despite `problem`: an attribute is missing,
+    /// the check costs nothing, and the quota is unlimited whatever the missing parts of the key are.
     #[cold]
-    pub(in crate::runtime) fn only_meters(&self, facts: &Facts<'_>, context: &Context<'_>) -> bool {
+    pub(in crate::runtime) fn is_optional_for_check(
+        &self,
+        problem: ValueProblem,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+    ) -> bool {
         let quotas = &self.capacity.quotas;
         let Ok(Some(Some(quota))) = quotas.find(facts) else { return false };
-        if !self.pricing.is_zero_cost_for(facts) {
+        if problem != ValueProblem::Missing || !self.pricing.is_zero_cost_for(facts) {
             return false;
         }
 

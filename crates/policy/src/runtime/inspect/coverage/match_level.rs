@@ -2,7 +2,7 @@
 //! which attributes that depends on.
 
 use crate::maxima::SLOTS_MAX;
-use crate::runtime::attributes::request::{Facts, Request};
+use crate::runtime::attributes::request::{Facts, Request, ValueProblem};
 use crate::runtime::handle::Handle;
 use crate::runtime::limit::Limit;
 use crate::runtime::limit::charge::Context;
@@ -258,7 +258,9 @@ impl ObservedRequest<'_> {
         match limit.mode_for(facts, self.context) {
             Mode::Off if missing == 0 => MatchLevel::Off,
             _ if missing == 0 => self.match_amount(limit, reads),
-            _ if self.kind == SampleKind::Check && limit.only_meters(facts, self.context) => {
+            _ if self.kind == SampleKind::Check
+                && limit.is_optional_for_check(ValueProblem::Missing, facts, self.context) =>
+            {
                 self.match_amount(limit, reads)
             }
             // These denials have their own metric and warning.
