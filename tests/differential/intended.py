@@ -1,0 +1,80 @@
+"""The intended differences between the last release and this build. Empty the list when a release is made.
+
+Each entry has the reason, and a passage that the upgrade notes of this version must contain. There are two kinds:
+
+- `steps` selects steps that are handled differently, which may also change later counters, metrics and totals. If a case
+  differs, it runs again without those steps, and must then be equal. Select as few steps as you can.
+- `fields` is a regular expression for fields that differ without any other effect, as a report names them.
+"""
+from collections import namedtuple
+
+from policies import KINDS
+
+Intended = namedtuple("Intended", "name reason upgrade_note steps fields", defaults=[None, None])
+
+
+def entries(table):
+    """Yields the table, and everything in it."""
+    yield table
+    for value in table.values() if isinstance(table, dict) else []:
+        yield from entries(value)
+
+
+def limits_with_free_statuses(api):
+    """Yields the limits that are charged after the response, by a table in which every other status costs 0."""
+    for limit in api["limit"].values():
+        tables = [entry["status"] for entry in entries(limit.get("cost")) if isinstance(entry, dict) and "status" in entry]
+        if limit.get("charge", "always") != "always" and any(table["*"] == 0 for table in tables):
+            yield limit
+
+
+def attribute_sets(request):
+    return [request[key] for key in ("attributes", "second_descriptor") if key in request]
+
+
+def is_check_without_key_of_unlimited_limit(request, api):
+    return request["op"] in ("check", "peek", "reserve", "explain", "adjust", "set") and any(
+        not attributes.get("status") and not attributes.get(part.split("/")[0])
+        for limit in limits_with_free_statuses(api)
+        if any("unlimited" in str(limit.get(kind)) for kind in KINDS)
+        for part in limit.get("per", [])
+        for attributes in attribute_sets(request))
+
+
+def is_report_with_word_for_status(request, api):
+    return request["op"] == "report" and any(limits_with_free_statuses(api)) and any(
+        not (attributes.get("status") or "0").isdigit() for attributes in attribute_sets(request))
+
+
+def is_report_without_status_on_free_route(request, api):
+    is_free = request.get("path") == "/login" and any(
+        limit["cost"].get("route", {}).get("/login") == 0 for limit in limits_with_free_statuses(api))
+    return request["op"] == "report" and is_free and not all(values.get("status") for values in attribute_sets(request))
+
+
+INTENDED = [
+    Intended(
+        name="unlimited limit without its key",
+        reason="0.5.0 allowed a check without the key of a limit that only meters, and 0.6.0 rejected that check.",
+        upgrade_note="A check needs no `per` attributes for an unlimited limit",
+        steps=is_check_without_key_of_unlimited_limit,
+    ),
+    Intended(
+        name="free status that is a word",
+        reason="The total is exact, so 0.5.0 was right to call it complete. 0.6.0 skipped the limit and recorded a gap.",
+        upgrade_note="is free and leaves no gap",
+        steps=is_report_with_word_for_status,
+    ),
+    Intended(
+        name="free route without a status",
+        reason="No status could have a cost, so the total is exact. 0.6.0 recorded a gap, and 0.5.0 did not.",
+        upgrade_note="A report needs no status on a route that is free for every status",
+        steps=is_report_without_status_on_free_route,
+    ),
+    Intended(
+        name="maximum number of connections",
+        reason="The metric showed the setting, even if the node's memory allowed fewer connections.",
+        upgrade_note="`tollkeeper_connections_max`",
+        fields=r"state metrics: connections_max\..*",
+    ),
+]
