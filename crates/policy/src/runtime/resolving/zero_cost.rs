@@ -24,6 +24,7 @@ use crate::runtime::limit::Limit;
 use crate::runtime::limit::charge::{ChargeError, Context, RequestCache};
 use crate::runtime::limit::key::KeyPart;
 use crate::runtime::limit::scratch::Scratch;
+use crate::runtime::matching::values::Choice;
 use crate::text::keywords::Mode;
 
 impl Limit {
@@ -91,12 +92,16 @@ impl Limit {
     pub(super) fn is_free_for_word(&self, facts: &Facts<'_>) -> bool {
         let Some(slot) = self.pricing.status_slot else { return false };
         let status = facts.value(slot).unwrap_or_default();
-        let mut tables = self.pricing.costs.choices_for(facts);
+        // A range cannot tell which number a status such as `200 OK` stands for.
+        let is_word = !status.iter().any(u8::is_ascii_digit);
+        let is_certain = |table: &Choice| {
+            !table.has_malformed_number(facts) || (table.is_keyed_by(slot) && is_word)
+        };
 
         is_malformed_number(status)
             && Indeterminate::from_marker(status).is_none()
             && self.pricing.is_zero_cost_for(facts)
-            && tables.all(|table| table.is_keyed_by(slot) || !table.has_malformed_number(facts))
+            && self.pricing.costs.choices_for(facts).all(is_certain)
             && !self.charging.clears.as_ref().is_some_and(|clears| clears.matches(facts))
     }
 }

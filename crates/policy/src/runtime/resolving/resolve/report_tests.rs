@@ -124,6 +124,11 @@ fn a_word_is_skipped_if_the_cost_table_does_not_make_it_free() {
         assert_eq!(with_status(&limits, "timeout"), applied("tokens", "calls"), "{options}");
     }
 
+    let ranges = calls("charge = 'reported', cost.range.status = { '200..299' = 1, '*' = 0 }");
+    for status in ["200 OK", "200.0", " 200", "+200"] {
+        assert_eq!(with_status(&[&ranges, TOKENS], status), applied("tokens", "calls"), "{status}");
+    }
+
     let cost = "cost.range.size = { '9..' = 5, '*'.attr.status = { '2*' = 1, '*' = 0 } }";
     let limits = [&calls(&format!("charge = 'reported', {cost}")), TOKENS];
     let attributes = [("account", "a"), ("status", "timeout"), ("size", "+10")];
