@@ -17,7 +17,7 @@
 //! | `state_machine` | applying entries, on a running node or in an offline replay |
 //! | `share_holder` | deciding from this node's quota shares, without waiting for the log |
 //! | `early` | early replies to Redis commands, before their effects are committed |
-//! | `node` | startup and background tasks |
+//! | `node` | startup, background tasks and leadership transfer |
 //! | `membership` | adding, replacing and removing nodes |
 //! | [`legacy`] | compatibility with older releases |
 //!
@@ -159,15 +159,17 @@ pub use host::{
     Audit, ChangeRefusal, Clocks, Host, HostReason, LoadedRecords, RestoreError, SavedRecords,
     SystemClocks,
 };
-pub use membership::self_replacement::{ReplacementError, run_self_replacement};
-pub use membership::transfer::TransferError;
+pub use membership::self_replacement::{
+    ReplacementError, replace_empty_node, run_self_replacement,
+};
 pub use membership::waiting::{
     ClusterBootstrap, Invitation, JoinConfig, Refusal, WaitingNode, WaitingState, confirm, invite,
 };
-pub use membership::{CAUGHT_UP_ENTRIES, CatchUpStatus, MembershipError};
+pub use membership::{CAUGHT_UP_ENTRIES, CatchUpStatus, MembershipChanges, MembershipError};
 pub use node::{
-    BootstrapError, ClockRepairError, ClusterNode, LocalSnapshotError, NodeParts, NodeStatus,
-    NotReady, RaftStatus, StageTimes, TooLargeToHash, query_hosts,
+    BootstrapError, ClockRepairError, ClusterClock, ClusterNode, Leadership, LocalSnapshotError,
+    LocalSnapshots, NodeHealth, NodeParts, NodeStatus, NotReady, RaftStatus, StageTimes,
+    TooLargeToHash, TransferError, confirm_applied, query_hosts, release_shares, request_checksum,
 };
 pub use peer::Links;
 pub use placement::{PendingTransfer, PrioritySuspension};

@@ -1,4 +1,4 @@
-//! Adds, replaces and removes the members of a cluster, and transfers leadership.
+//! Adds, replaces and removes the members of a cluster.
 //!
 //! A new node joins as a learner, and becomes a voter only once it has caught up, so that commits
 //! never wait for it to copy the state.
@@ -7,18 +7,15 @@
 //! the node gets a new Raft node id. A promoted learner replaces the voter with the same stable
 //! node id, if there is one.
 
-pub(crate) mod transfer;
-
 pub(crate) mod waiting;
 
 pub(crate) mod self_replacement;
 
-use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, RaftMetrics};
 use tollkeeper_platform::logging;
 
-use crate::node::{APPEND_ENTRIES_MAX, ClusterNode};
+use crate::node::{APPEND_ENTRIES_MAX, ClusterNode, revoke_shares};
 use crate::types::{Member, NodeId, NotLeader, TypeConfig, stable_node_id};
 
 /// A learner may be promoted once it is at most this many entries behind, which is what fits in one
@@ -53,12 +50,21 @@ pub enum MembershipError {
     Raft(Box<RaftError<TypeConfig, ClientWriteError<TypeConfig>>>),
 }
 
-impl ClusterNode {
+/// A view of a node that changes the cluster's members. Changes fail unless the node is the leader.
+pub struct MembershipChanges<'a> {
+    leader: &'a ClusterNode,
+}
+
+impl<'a> MembershipChanges<'a> {
+    pub fn new(leader: &'a ClusterNode) -> Self {
+        Self { leader }
+    }
+
     /// Adds `node` as a learner, without waiting for it to catch up. Idempotent.
     pub async fn add_learner(&self, node: NodeId, member: Member) -> Result<(), MembershipError> {
         self.await_first_commit().await;
         let awaits_catch_up = false;
-        let added = self.raft.add_learner(node, member, awaits_catch_up).await;
+        let added = self.leader.raft.add_learner(node, member, awaits_catch_up).await;
         added.map(drop).map_err(|error| self.map_raft_error(error))
     }
 
@@ -67,17 +73,17 @@ impl ClusterNode {
     ///
     /// The same membership change removes any voter with the same stable node id.
     pub async fn promote(&self, node: NodeId) -> Result<CatchUpStatus, MembershipError> {
-        let _changing = self.membership_lock.lock().await;
-        self.ensure_leader()?;
-        if self.is_voter(node) {
+        let _changing = self.leader.membership_lock.lock().await;
+        self.leader.ensure_leader()?;
+        if self.leader.is_voter(node) {
             return Ok(CatchUpStatus::Voter);
         }
-        if self.learner(node).is_none() {
+        if self.leader.learner(node).is_none() {
             return Err(MembershipError::NotAdded(node));
         }
 
-        let status = self.fetch_status(node).await;
-        let applied = self.proposals.applied().log_id.map_or(0, |log_id| log_id.index);
+        let status = self.leader.fetch_status(node).await;
+        let applied = self.leader.proposals.applied().log_id.map_or(0, |log_id| log_id.index);
         let lag = status.map(|status| applied.saturating_sub(status.applied));
         // In a new cluster, even a node that has applied nothing has a small lag.
         let has_begun = status.is_some_and(|status| status.applied > 0);
@@ -85,14 +91,14 @@ impl ClusterNode {
             return Ok(CatchUpStatus::Learner { lag });
         }
 
-        let old =
-            self.raft.voter_ids().find(|voter| stable_node_id(*voter) == stable_node_id(node));
+        let is_replaced = |voter: &NodeId| stable_node_id(*voter) == stable_node_id(node);
+        let old = self.leader.raft.voter_ids().find(is_replaced);
         let change = ChangeMembers::Batch(vec![
             ChangeMembers::AddVoterIds([node].into()),
             ChangeMembers::RemoveVoters(old.into_iter().collect()),
         ]);
         self.await_first_commit().await;
-        let changed = self.raft.change_membership(change, KEEPS_REMOVED_VOTERS).await;
+        let changed = self.leader.raft.change_membership(change, KEEPS_REMOVED_VOTERS).await;
         changed.map_err(|error| self.map_raft_error(error))?;
 
         logging::info!(node, in_place_of = old, "a node has caught up and is now a voter");
@@ -108,8 +114,8 @@ impl ClusterNode {
         &self,
         node: NodeId,
     ) -> Result<ChangeMembers<NodeId, Member>, MembershipError> {
-        let voters: Vec<NodeId> = self.raft.voter_ids().collect();
-        let change = if self.learner(node).is_some() {
+        let voters: Vec<NodeId> = self.leader.raft.voter_ids().collect();
+        let change = if self.leader.learner(node).is_some() {
             ChangeMembers::RemoveNodes([node].into())
         } else if !voters.contains(&node) {
             return Err(MembershipError::NotMember { node, voters });
@@ -118,63 +124,33 @@ impl ClusterNode {
         } else {
             ChangeMembers::RemoveVoters([node].into())
         };
-        self.ensure_leader()?;
+        self.leader.ensure_leader()?;
         Ok(change)
     }
 
     /// Removes a voter or a learner, after giving it time to release its quota shares.
     pub async fn remove(&self, node: NodeId) -> Result<(), MembershipError> {
         let change = self.removal_change(node)?;
-        if node == self.proposals.node() {
-            self.drain_early_replies().await;
+        if node == self.leader.proposals.node() {
+            self.leader.leadership().drain_early_replies().await;
         }
-        self.revoke_shares(node).await;
+        revoke_shares(self.leader, node).await;
         self.await_first_commit().await;
-        let changed = self.raft.change_membership(change, KEEPS_REMOVED_VOTERS).await;
+        let changed = self.leader.raft.change_membership(change, KEEPS_REMOVED_VOTERS).await;
         changed.map(drop).map_err(|error| self.map_raft_error(error))
-    }
-
-    pub fn is_voter(&self, node: NodeId) -> bool {
-        self.raft.voter_ids().any(|voter| voter == node)
-    }
-
-    /// Returns whether `node` is a former member. Members refuse connections from such nodes.
-    pub fn was_removed(&self, node: NodeId) -> bool {
-        self.peers.local().removed.borrow().contains(&node)
-    }
-
-    /// Returns the addresses of `node` if it is a learner.
-    pub fn learner(&self, node: NodeId) -> Option<Member> {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let membership = metrics.membership_config.membership();
-        let votes = membership.voter_ids().any(|voter| voter == node);
-        membership.get_node(&node).filter(|_| !votes).cloned()
-    }
-
-    /// Fails unless this node is the leader. The error names the leader, if there is one.
-    pub fn ensure_leader(&self) -> Result<(), NotLeader> {
-        if self.leader() == Some(self.proposals.node()) { Ok(()) } else { Err(self.not_leader()) }
     }
 
     /// Waits until this leader has committed an entry in its own term. Raft rejects membership
     /// changes until then, which would fail a command issued just after an election.
     ///
     /// A timeout is ignored, because the change that follows then fails with Raft's own error.
-    pub(crate) async fn await_first_commit(&self) {
+    async fn await_first_commit(&self) {
         let is_over = |metrics: &RaftMetrics<TypeConfig>| {
             let committed_by = metrics.cluster_committed.map(|log_id| log_id.leader_id);
             !metrics.state.is_leader() || committed_by == Some(metrics.vote.leader_id)
         };
-        let wait = self.raft.wait(Some(self.timing.proposal_timeout()));
+        let wait = self.leader.raft.wait(Some(self.leader.timing.proposal_timeout()));
         let _ = wait.metrics(is_over, "the leader has committed an entry").await;
-    }
-
-    fn not_leader(&self) -> NotLeader {
-        match self.leader().filter(|leader| *leader != self.proposals.node()) {
-            Some(leader) => NotLeader::OtherLeader(leader),
-            None => NotLeader::NoLeader,
-        }
     }
 
     fn map_raft_error(
@@ -182,7 +158,9 @@ impl ClusterNode {
         error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>,
     ) -> MembershipError {
         match error {
-            RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => self.not_leader().into(),
+            RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => {
+                self.leader.not_leader().into()
+            }
             error => MembershipError::Raft(Box::new(error)),
         }
     }

@@ -1,5 +1,9 @@
 //! A running member of a cluster: the Raft instance and the background tasks around it.
 //!
+//! [`ClusterNode`] owns the shared data, and reports the node's Raft state and its peers' statuses.
+//! Operations belong to views that borrow the node: [`Leadership`], [`LocalSnapshots`],
+//! [`NodeHealth`], [`ClusterClock`] and [`MembershipChanges`](crate::MembershipChanges).
+//!
 //! `start` assembles the node, and spawns the batcher and these tasks:
 //!
 //! | task | purpose |
@@ -15,13 +19,9 @@ mod start;
 
 mod messages;
 
-mod readiness;
-
 mod stages;
 
 mod status;
-
-mod raft_status;
 
 mod confirmation;
 
@@ -35,7 +35,7 @@ mod compaction;
 
 mod handover;
 
-mod successor;
+mod leadership;
 
 mod priorities;
 
@@ -60,13 +60,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, InitializeError, RaftError};
+use openraft::{Raft, ServerState};
+use tollkeeper_engine::batch::LogHealth;
 use tollkeeper_engine::billing::totals::{LastResponse, to_epoch_secs};
 use tollkeeper_engine::time::{Now, UtcTime};
 
-use crate::batcher::Inbox;
+use crate::batcher::{Inbox, has_quorum};
 use crate::early::EarlyReplies;
 use crate::formats::versions::WALL_TIME_STEPS_APPLY_VERSION;
 use crate::host::{Clocks, Host};
@@ -78,26 +79,32 @@ use crate::proposals::Proposals;
 use crate::share_holder::LocalShareHolder;
 use crate::state_machine::StateMachine;
 use crate::stats::NodeStats;
-use crate::storage::log_budget::BudgetedLog;
+use crate::storage::log_budget::{BudgetedLog, DiskUsage};
 use crate::timing::Timing;
-use crate::types::{Member, MemberFault, NodeId, TypeConfig};
+use crate::types::{
+    ListedMember, LogId, Member, MemberFault, NodeId, NotLeader, TypeConfig, list_members,
+    since_quorum_ack, stable_node_id,
+};
 use crate::version_gate::{OutdatedMember, VersionGate, active_version};
 
 use confirmation::PeerProgress;
 use messages::PeerLinks;
 use status::FULL_STATUS_REQUEST;
 
-pub use checksums::TooLargeToHash;
-pub use clock::ClockRepairError;
+pub use alarms::NodeHealth;
+pub use checksums::{TooLargeToHash, request_checksum};
+pub use clock::{ClockRepairError, ClusterClock};
+pub use confirmation::confirm_applied;
+pub use leadership::{Leadership, TransferError};
 pub use messages::query_hosts;
-pub use raft_status::RaftStatus;
-pub use readiness::NotReady;
-pub use snapshots::LocalSnapshotError;
+pub use shares::release_shares;
+pub use snapshots::{LocalSnapshotError, LocalSnapshots};
 pub use stages::StageTimes;
 pub use start::NodeParts;
 pub use status::NodeStatus;
 
 pub(crate) use alarms::NO_QUORUM_ADVICE;
+pub(crate) use shares::revoke_shares;
 pub(crate) use status::{INVITATION, STATUS_REQUEST};
 
 /// The maximum number of entries in one `AppendEntries` request.
@@ -115,6 +122,46 @@ pub enum BootstrapError {
     Refused(Box<RaftError<TypeConfig, InitializeError<TypeConfig>>>),
     #[error(transparent)]
     Stopped(#[from] Box<Fatal<TypeConfig>>),
+}
+
+/// The reason why a node cannot get decisions from the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NotReady {
+    /// The log is full, and no snapshot has freed space.
+    #[error("its log is full")]
+    LogFull,
+    /// This node has not recently heard from a leader that has a quorum.
+    #[error("no leader with a quorum is reachable")]
+    NoLeader,
+    /// This node cannot forward proposals to the leader.
+    #[error("there is no connection to the leader, node {0}")]
+    NoLink(NodeId),
+    #[error("the node has yet to catch up with the leader")]
+    CatchingUp,
+    /// The log is committing too slowly, or not at all.
+    #[error("requests take too long to commit: check the disks")]
+    SlowLog,
+    /// This node is a replacement, and is still a learner.
+    #[error("the node has a new Raft node id, and is not a voter yet")]
+    NotVoter,
+}
+
+/// A summary of a node's Raft state, for status output and for code that does not use openraft.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RaftStatus {
+    pub node: NodeId,
+    /// One of `leader`, `follower`, `candidate`, `learner` or `stopped`.
+    pub state: &'static str,
+    /// See [`ClusterNode::leader`].
+    pub leader: Option<NodeId>,
+    pub term: u64,
+    /// The index of the last applied entry.
+    pub applied: u64,
+    /// The index of the last entry in the newest snapshot.
+    pub snapshot: Option<u64>,
+    /// The index of the last purged entry.
+    pub purged: Option<u64>,
+    pub members: Vec<ListedMember>,
 }
 
 /// A running member of a cluster.
@@ -149,6 +196,22 @@ pub struct ClusterNode {
 }
 
 impl ClusterNode {
+    pub fn leadership(&self) -> Leadership<'_> {
+        Leadership { node: self }
+    }
+
+    pub fn snapshots(&self) -> LocalSnapshots<'_> {
+        LocalSnapshots { node: self }
+    }
+
+    pub fn health(&self) -> NodeHealth<'_> {
+        NodeHealth { node: self }
+    }
+
+    pub fn clock(&self) -> ClusterClock<'_> {
+        ClusterClock { node: self }
+    }
+
     /// Forms a new cluster of `members`. Does nothing if Raft is already initialized.
     pub async fn initialize(
         &self,
@@ -161,6 +224,140 @@ impl ClusterNode {
             .initialize(members)
             .await
             .map_err(|error| BootstrapError::Refused(Box::new(error)))
+    }
+
+    /// Checks whether the log can decide requests that arrive here. Returns the first problem
+    /// found.
+    pub fn readiness(&self) -> Result<(), NotReady> {
+        if self.disk_usage().is_stuck {
+            return Err(NotReady::LogFull);
+        }
+        let Some(leader) = self.leader() else {
+            return Err(NotReady::NoLeader);
+        };
+        if leader != self.proposals.node() && !self.links.is_up(leader) {
+            return Err(NotReady::NoLink(leader));
+        }
+        if !self.was_in_contact(self.timing.contact_timeout()) {
+            return Err(NotReady::CatchingUp);
+        }
+        if self.proposals.log_health(None) != LogHealth::Healthy {
+            return Err(NotReady::SlowLog);
+        }
+
+        // A rolling restart must not proceed while a replacement node cannot vote.
+        let this_node = self.proposals.node();
+        let is_replacement = this_node != stable_node_id(this_node);
+        if is_replacement && !self.is_voter(this_node) {
+            return Err(NotReady::NotVoter);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the local table is up to date: this node has heard from a leader with a
+    /// quorum within the election timeout, and has applied nearly all committed entries.
+    pub fn is_in_contact(&self) -> bool {
+        self.was_in_contact(self.timing.election)
+    }
+
+    /// Like [`ClusterNode::is_in_contact`], with `span` in place of the election timeout.
+    fn was_in_contact(&self, span: Duration) -> bool {
+        let applied = self.proposals.applied();
+        if let Ok(leader) = self.raft.as_leader() {
+            let acked = since_quorum_ack(&leader);
+            return applied.leader() == Some(leader.to_committed_leader_id())
+                && has_quorum(&self.raft, acked, span);
+        }
+
+        if !self.inbox.has_recent_heartbeat(self.clocks.raw(), span) {
+            return false;
+        }
+
+        // The local log does not show how far behind this node is, because missed entries may not
+        // have arrived yet. Use the leader's commit index as well.
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let known = metrics.last_log_index.unwrap_or_default().max(self.inbox.committed());
+        let index = applied.log_id.map_or(0, |log_id| log_id.index);
+        applied.leader().is_some_and(|leader| leader.term == metrics.current_term)
+            && known.saturating_sub(index) <= APPEND_ENTRIES_MAX
+    }
+
+    /// Returns the leader, provided that it has a quorum and this node has recently heard from it.
+    pub fn leader(&self) -> Option<NodeId> {
+        self.leader_and_term().map(|(leader, _)| leader)
+    }
+
+    fn leader_and_term(&self) -> Option<(NodeId, u64)> {
+        if let Ok(leader) = self.raft.as_leader() {
+            let has_quorum =
+                has_quorum(&self.raft, since_quorum_ack(&leader), self.timing.contact_timeout());
+            return has_quorum
+                .then(|| (self.proposals.node(), leader.to_committed_leader_id().term));
+        }
+
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let leader = (metrics.current_leader?, metrics.current_term);
+        let has_heartbeat =
+            self.inbox.has_recent_heartbeat(self.clocks.raw(), self.timing.contact_timeout());
+        has_heartbeat.then_some(leader)
+    }
+
+    pub fn raft_status(&self) -> RaftStatus {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let index = |log_id: Option<LogId>| log_id.map(|log_id| log_id.index);
+
+        RaftStatus {
+            node: metrics.id,
+            state: match metrics.state {
+                ServerState::Leader => "leader",
+                ServerState::Follower => "follower",
+                ServerState::Candidate => "candidate",
+                ServerState::Learner => "learner",
+                ServerState::Shutdown => "stopped",
+            },
+            leader: self.leader(),
+            term: metrics.current_term,
+            applied: index(metrics.last_applied).unwrap_or_default(),
+            snapshot: index(metrics.snapshot),
+            purged: index(metrics.purged),
+            members: list_members(&metrics.membership_config),
+        }
+    }
+
+    pub fn is_voter(&self, node: NodeId) -> bool {
+        self.raft.voter_ids().any(|voter| voter == node)
+    }
+
+    /// Returns whether `node` is a former member. Members refuse connections from such nodes.
+    pub fn was_removed(&self, node: NodeId) -> bool {
+        self.peers.local().removed.borrow().contains(&node)
+    }
+
+    /// Returns the addresses of `node` if it is a learner.
+    pub fn learner(&self, node: NodeId) -> Option<Member> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let membership = metrics.membership_config.membership();
+        let votes = membership.voter_ids().any(|voter| voter == node);
+        membership.get_node(&node).filter(|_| !votes).cloned()
+    }
+
+    /// Fails unless this node is the leader. The error names the leader, if there is one.
+    pub fn ensure_leader(&self) -> Result<(), NotLeader> {
+        if self.leader() == Some(self.proposals.node()) { Ok(()) } else { Err(self.not_leader()) }
+    }
+
+    pub(crate) fn not_leader(&self) -> NotLeader {
+        match self.leader().filter(|leader| *leader != self.proposals.node()) {
+            Some(leader) => NotLeader::OtherLeader(leader),
+            None => NotLeader::NoLeader,
+        }
+    }
+
+    pub fn disk_usage(&self) -> DiskUsage {
+        self.log.disk_usage()
     }
 
     /// Runs `work`, and keeps the monitor from closing the connection to the non-member `node`

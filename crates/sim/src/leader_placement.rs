@@ -92,7 +92,7 @@ fn without_priorities_the_nearest_caught_up_voter_takes_over() {
     // The estimate of a round trip rises slowly.
     cluster.run(2 * ROUNDS_TICKS);
     let transfer = |cluster: &mut TestCluster| {
-        cluster.spawn_on_leader(|node| async move { _ = node.transfer(None).await });
+        cluster.spawn_on_leader(|node| async move { _ = node.leadership().transfer(None).await });
         cluster.run(600);
         cluster.current_leader()
     };
@@ -112,7 +112,10 @@ fn an_operators_transfer_suspends_priorities_across_restarts_until_it_expires() 
     assert!(cluster.leads_within(PREFERRED, ROUNDS_TICKS));
     cluster.run(STEP_TICKS);
     cluster.spawn_on_leader(|node| async move {
-        node.transfer_and_suspend_priorities(Some(id(0)), Duration::from_secs(5)).await.unwrap();
+        node.leadership()
+            .transfer_and_suspend_priorities(Some(id(0)), Duration::from_secs(5))
+            .await
+            .unwrap();
     });
     assert!(cluster.leads_within(0, 500));
     cluster.restart(PREFERRED);
@@ -127,7 +130,9 @@ fn an_operators_transfer_suspends_priorities_across_restarts_until_it_expires() 
 fn even_the_shortest_term_counts_towards_the_back_off() {
     const TERMS: u32 = 12;
     let transfer = |cluster: &mut TestCluster, to: usize| {
-        cluster.spawn_on_leader(|node| async move { _ = node.transfer(Some(id(to))).await });
+        cluster.spawn_on_leader(|node| async move {
+            _ = node.leadership().transfer(Some(id(to))).await
+        });
         assert!((0..ROUNDS_TICKS).any(|_| {
             cluster.run(1);
             cluster.current_leader() == Some(to)
@@ -164,7 +169,9 @@ fn early_replies_resume_after_a_failed_transfer() {
     cluster.set_link(leader, third, true);
     cluster.network.reset(leader, third);
     cluster.run_with_traffic(STEP_TICKS);
-    cluster.spawn_on_leader(|node| async move { _ = node.transfer(Some(id(target))).await });
+    cluster.spawn_on_leader(|node| async move {
+        _ = node.leadership().transfer(Some(id(target))).await
+    });
     cluster.run(400);
     cluster.set_link(leader, third, false);
 
@@ -245,7 +252,9 @@ pub(super) fn run_faulty_preferred(seed: u64) -> String {
         assert!(!cluster.leads_within(PREFERRED, 10_000), "a fast clock got leadership");
         // An election can still choose the node. Cluster time then gains up to 2 % for a minute.
         cluster.oracle.lock().unwrap().time.initial += 6 * SECOND / 5;
-        cluster.spawn_on_leader(|node| async move { _ = node.transfer(Some(id(PREFERRED))).await });
+        cluster.spawn_on_leader(|node| async move {
+            _ = node.leadership().transfer(Some(id(PREFERRED))).await
+        });
     }
     assert!(cluster.leads_within(PREFERRED, 20_000), "the preferred node does not lead");
 
@@ -253,7 +262,9 @@ pub(super) fn run_faulty_preferred(seed: u64) -> String {
     let is_follower = seed / PREFERRED_FAULTS.len() as u64 % 2 == 1;
     if is_follower && fault != PreferredFault::FastClock {
         cluster.run_with_traffic(ROUNDS_TICKS);
-        cluster.spawn_on_leader(|node| async move { _ = node.transfer(Some(id(0))).await });
+        cluster.spawn_on_leader(
+            |node| async move { _ = node.leadership().transfer(Some(id(0))).await },
+        );
         assert!(cluster.leads_within(0, ROUNDS_TICKS));
     }
 

@@ -281,7 +281,7 @@ fn a_snapshot_with_other_contents_than_announced_is_refused() {
     let cluster_node = Arc::clone(&cluster.running_node(leader).cluster_node);
     cluster
         .running_node(leader)
-        .spawn(async move { cluster_node.trigger_snapshot().await.unwrap() });
+        .spawn(async move { cluster_node.snapshots().trigger().await.unwrap() });
     cluster.run(200);
     let data_directory = cluster.nodes[leader].open_data_directory().unwrap();
     let snapshot = data_directory.read_unverified(data_directory.latest_number().unwrap()).unwrap();

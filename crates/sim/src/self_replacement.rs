@@ -14,7 +14,8 @@ use tokio::sync::oneshot::Receiver;
 use tokio::sync::oneshot::error::TryRecvError;
 use tollkeeper_cluster::types::{Membership, NodeId, STABLE_NODE_ID_MODULUS, stable_node_id};
 use tollkeeper_cluster::{
-    ClusterNode, Host, Invitation, JoinConfig, SystemClocks, run_self_replacement,
+    ClusterNode, Host, Invitation, JoinConfig, MembershipChanges, SystemClocks, replace_empty_node,
+    run_self_replacement,
 };
 use tollkeeper_engine::batch::{AppliedBatch, Command, CommandBatch, SubmitError};
 use tollkeeper_engine::table::DecisionClock;
@@ -300,7 +301,9 @@ fn assert_rejoins(seed: u64, step: ReplacementStep, fault: Fault) {
         // Compact the logs, so that the new node needs a snapshot.
         for node in 0..3 {
             let cluster_node = Arc::clone(&sim.cluster.running_node(node).cluster_node);
-            sim.cluster.running_node(node).spawn(async move { _ = cluster_node.compact().await });
+            sim.cluster
+                .running_node(node)
+                .spawn(async move { _ = cluster_node.snapshots().compact().await });
         }
         sim.run(300);
     }
@@ -368,8 +371,8 @@ fn a_stable_node_id_can_be_reused_right_after_it_was_closed() {
     sim.run_until("a status", |sim| requested_at(sim) != before);
     sim.lose_disk(lost);
     sim.cluster.running_node(leader).spawn(async move {
-        cluster_node.remove(id(lost)).await.unwrap();
-        while cluster_node.replace_empty_node(id(lost), member(lost), IDENTITY).await.is_err() {
+        MembershipChanges::new(&cluster_node).remove(id(lost)).await.unwrap();
+        while replace_empty_node(&cluster_node, id(lost), member(lost), IDENTITY).await.is_err() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     });

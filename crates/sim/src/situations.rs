@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use tollkeeper_cluster::peer::SnapshotStore;
 use tollkeeper_cluster::types::SnapshotMeta;
-use tollkeeper_cluster::{Host, LocalShareHolder, snapshot_meta};
+use tollkeeper_cluster::{Host, LocalShareHolder, MembershipChanges, snapshot_meta};
 use tollkeeper_engine::batch::{Command, CommandBatch, Outcome, Outcomes};
 use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::decision::Refusal;
@@ -63,7 +63,7 @@ impl TestCluster {
     fn take_snapshot(&mut self, node: usize) {
         let cluster_node = Arc::clone(&self.running_node(node).cluster_node);
         self.running_node(node)
-            .spawn(async move { cluster_node.trigger_snapshot().await.unwrap() });
+            .spawn(async move { cluster_node.snapshots().trigger().await.unwrap() });
         self.run(WORK_TICKS);
     }
 
@@ -156,7 +156,7 @@ fn an_earlier_snapshot_does_not_rename_a_later_one() {
     let [earlier, later] = [(); 2].map(|()| cluster.snapshot_to_send(0));
     assert!(earlier.0.last_log_id < later.0.last_log_id);
     let data_directory = Arc::new(Mutex::new(cluster.nodes[1].open_data_directory().unwrap()));
-    let store = cluster.running_node(1).cluster_node.snapshot_store(data_directory);
+    let store = cluster.running_node(1).cluster_node.snapshots().store(data_directory);
     let [first, second] = [&later, &earlier].map(|(meta, bytes)| {
         let mut incoming = store.receive(meta, bytes.len() as u64).unwrap();
         incoming.write(bytes).unwrap();
@@ -186,7 +186,9 @@ fn a_snapshot_does_not_shorten_a_purge_that_waits() {
     for _ in 0..2 {
         add_entry(&mut cluster);
         let cluster_node = Arc::clone(&cluster_node);
-        cluster.running_node(leader).spawn(async move { cluster_node.compact().await.unwrap() });
+        cluster
+            .running_node(leader)
+            .spawn(async move { cluster_node.snapshots().compact().await.unwrap() });
         cluster.run(20);
     }
     cluster.require_running("a snapshot while a purge waits");
@@ -230,12 +232,15 @@ fn a_leader_changes_the_members_right_after_its_election() {
         let new_id = new.proposals.node();
         cluster.running_node(successor).spawn(async move {
             new.raft.wait(None).current_leader(new_id, "it leads").await.unwrap();
-            new.add_learner(old_id, super::node::member(leader)).await.unwrap();
-            new.remove(old_id).await.unwrap();
+            MembershipChanges::new(&new)
+                .add_learner(old_id, super::node::member(leader))
+                .await
+                .unwrap();
+            MembershipChanges::new(&new).remove(old_id).await.unwrap();
         });
         cluster
             .running_node(leader)
-            .spawn(async move { _ = old.transfer(Some(new_id)).await.unwrap() });
+            .spawn(async move { _ = old.leadership().transfer(Some(new_id)).await.unwrap() });
         cluster.run(3 * WORK_TICKS);
         assert!(!cluster.running_node(successor).cluster_node.is_voter(old_id), "seed {seed}");
     }
@@ -297,7 +302,9 @@ fn a_follower_that_starts_again_during_a_snapshot_soon_gets_entries() {
     stop(&mut cluster, false);
     (0..100).for_each(|_| add_entry(&mut cluster));
     let compacted = Arc::clone(&cluster_node);
-    cluster.running_node(leader).spawn(async move { compacted.compact().await.unwrap() });
+    cluster
+        .running_node(leader)
+        .spawn(async move { compacted.snapshots().compact().await.unwrap() });
     // The purge waits until the leader's next attempt to reach the follower has failed.
     cluster.run(3 * WORK_TICKS);
     assert_eq!(cluster_node.raft_status().purged, cluster_node.raft_status().snapshot);

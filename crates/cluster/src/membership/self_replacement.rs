@@ -27,7 +27,7 @@ use tollkeeper_platform::logging;
 
 use crate::formats::versions::WALL_TIME_STEPS_APPLY_VERSION;
 use crate::membership::waiting::{ACCEPTED, encode_replacement, request_ticket};
-use crate::membership::{KEEPS_REMOVED_VOTERS, MembershipError};
+use crate::membership::{KEEPS_REMOVED_VOTERS, MembershipChanges, MembershipError};
 use crate::node::ClusterNode;
 use crate::types::{
     LogId, Member, MemberFault, Membership, NodeId, STABLE_NODE_ID_MODULUS, stable_node_id,
@@ -59,62 +59,60 @@ pub enum ReplacementError {
     Refused(MembershipError),
 }
 
-impl ClusterNode {
-    /// Adds the empty node at `member` as a learner, and returns its new Raft node id. Safe to
-    /// retry after any error.
-    pub async fn replace_empty_node(
-        &self,
-        stable_id: NodeId,
-        member: Member,
-        identity: InstanceIdentity,
-    ) -> Result<NodeId, ReplacementError> {
-        let _changing = self.membership_lock.lock().await;
-        let replacer =
-            Replacer::if_stable(self, identity).ok_or(ReplacementError::MembershipUnstable)?;
-        let is_older = |apply_version: Option<u8>| {
-            apply_version.map_or_else(
-                || !self.supports_deferred_charges(),
-                |apply_version| apply_version < WALL_TIME_STEPS_APPLY_VERSION,
-            )
-        };
-        if let Some(node) = self.find_member_by_version(is_older) {
-            return Err(ReplacementError::OutdatedMember(node));
-        }
-
-        let node = replacer.next_node_id(stable_id);
-        let address = member.peer.clone();
-        // The first request also has to wait for the connection.
-        let within = 2 * self.timing.handshake_timeout();
-        let steps = async {
-            let no_ticket = || ReplacementError::NoTicket(address.clone());
-            self.peers.add_peer(node, &member).map_err(|_| no_ticket())?;
-            let ticket = request_ticket(&self.peers, node, within).await.ok_or_else(no_ticket)?;
-
-            let dropped = replacer
-                .members
-                .membership()
-                .non_write_voter_ids()
-                .filter(|old| stable_node_id(*old) == stable_id);
-            let change = ChangeMembers::Batch(vec![
-                ChangeMembers::RemoveNodes(dropped.collect()),
-                ChangeMembers::AddNodes([(node, member)].into()),
-            ]);
-            replacer.change_membership(change).await?;
-            logging::info!(
-                target: LOG_TARGET,
-                seat = stable_id,
-                node,
-                "assigning a new Raft node id to an empty node"
-            );
-
-            let request = encode_replacement(ticket, node, identity);
-            match self.peers.request_with_timeout(node, request, Some(within)).await {
-                Ok(answer) if answer == ACCEPTED => Ok(node),
-                _ => Err(ReplacementError::Unconfirmed(address)),
-            }
-        };
-        self.while_joining(node, steps).await
+/// Adds the empty node at `member` as a learner, and returns its new Raft node id. Safe to
+/// retry after any error.
+pub async fn replace_empty_node(
+    leader: &ClusterNode,
+    stable_id: NodeId,
+    member: Member,
+    identity: InstanceIdentity,
+) -> Result<NodeId, ReplacementError> {
+    let _changing = leader.membership_lock.lock().await;
+    let replacer =
+        Replacer::if_stable(leader, identity).ok_or(ReplacementError::MembershipUnstable)?;
+    let is_older = |apply_version: Option<u8>| {
+        apply_version.map_or_else(
+            || !leader.supports_deferred_charges(),
+            |apply_version| apply_version < WALL_TIME_STEPS_APPLY_VERSION,
+        )
+    };
+    if let Some(node) = leader.find_member_by_version(is_older) {
+        return Err(ReplacementError::OutdatedMember(node));
     }
+
+    let node = replacer.next_node_id(stable_id);
+    let address = member.peer.clone();
+    // The first request also has to wait for the connection.
+    let within = 2 * leader.timing.handshake_timeout();
+    let steps = async {
+        let no_ticket = || ReplacementError::NoTicket(address.clone());
+        leader.peers.add_peer(node, &member).map_err(|_| no_ticket())?;
+        let ticket = request_ticket(&leader.peers, node, within).await.ok_or_else(no_ticket)?;
+
+        let dropped = replacer
+            .members
+            .membership()
+            .non_write_voter_ids()
+            .filter(|old| stable_node_id(*old) == stable_id);
+        let change = ChangeMembers::Batch(vec![
+            ChangeMembers::RemoveNodes(dropped.collect()),
+            ChangeMembers::AddNodes([(node, member)].into()),
+        ]);
+        replacer.change_membership(change).await?;
+        logging::info!(
+            target: LOG_TARGET,
+            seat = stable_id,
+            node,
+            "assigning a new Raft node id to an empty node"
+        );
+
+        let request = encode_replacement(ticket, node, identity);
+        match leader.peers.request_with_timeout(node, request, Some(within)).await {
+            Ok(answer) if answer == ACCEPTED => Ok(node),
+            _ => Err(ReplacementError::Unconfirmed(address)),
+        }
+    };
+    leader.while_joining(node, steps).await
 }
 
 /// A leader's view of a committed membership, on which its changes are conditional.
@@ -162,9 +160,7 @@ impl<'a> Replacer<'a> {
         let Some(member) = self.members.get_node(&node) else { return Ok(()) };
         let stable_id = stable_node_id(node);
         if self.leader.peers.faults().contains(&(node, MemberFault::Empty)) {
-            return self
-                .leader
-                .replace_empty_node(stable_id, member.clone(), self.identity)
+            return replace_empty_node(self.leader, stable_id, member.clone(), self.identity)
                 .await
                 .map(drop);
         }
@@ -172,7 +168,8 @@ impl<'a> Replacer<'a> {
             return Ok(());
         }
         if self.leader.peer_statuses().contains_key(&node) {
-            return self.leader.promote(node).await.map(drop).map_err(ReplacementError::Refused);
+            let promoted = MembershipChanges::new(self.leader).promote(node).await;
+            return promoted.map(drop).map_err(ReplacementError::Refused);
         }
 
         // The learner is unresponsive. The old voter may be back with its data, for example if its
@@ -209,7 +206,7 @@ impl<'a> Replacer<'a> {
     ) -> Result<(), ReplacementError> {
         let unchanged =
             Precondition::LastMembershipLogId { last_membership_log_id: *self.members.log_id() };
-        self.leader.await_first_commit().await;
+        MembershipChanges::new(self.leader).await_first_commit().await;
         let changed =
             self.leader.raft.change_membership_if(change, KEEPS_REMOVED_VOTERS, [unchanged]).await;
         changed

@@ -3,6 +3,7 @@
 //! The monitor evaluates the alarms in each round. The server log, `cluster status` and the metrics
 //! all use these definitions, and `docs/operating/runbook/README.md` has a row for each alarm.
 
+use std::collections::BTreeMap;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -27,18 +28,23 @@ pub(crate) const NO_QUORUM_ADVICE: &str = "That needs a quorum of nodes with the
     have lost it permanently, stop all nodes, and run `tollkeeper cluster recover` on one that \
     has its data";
 
-impl ClusterNode {
+/// A view of a node that measures its latency, and reports its alarms and warnings.
+pub struct NodeHealth<'a> {
+    pub(super) node: &'a ClusterNode,
+}
+
+impl NodeHealth<'_> {
     /// Returns the name of every alarm, with a message if the alarm is raised.
     pub fn alarms(&self) -> [(&'static str, Option<String>); 13] {
-        let disk = self.disk_usage();
-        let diverged = self.stats.counts.diverged.load(Ordering::Relaxed).then(|| {
+        let disk = self.node.disk_usage();
+        let diverged = self.node.stats.counts.diverged.load(Ordering::Relaxed).then(|| {
             "two nodes have different counters at the same log entry: replace the one that differs \
              from the majority"
                 .to_owned()
         });
 
-        let slow_wait = self.stats.latency.slow_threshold(self.timing);
-        let slow_commits = self.stats.latency.slow_commits().is_raised().then(|| {
+        let slow_wait = self.node.stats.latency.slow_threshold(self.node.timing);
+        let slow_commits = self.node.stats.latency.slow_commits().is_raised().then(|| {
             format!(
                 "requests keep waiting over {} ms for the log, so gateways may time out or get \
                  local fallback decisions: check the disks, the network and the load of the nodes",
@@ -50,19 +56,20 @@ impl ClusterNode {
         let distant_nodes =
             late_log_report.take_if(|late| late.is_from_distance()).map(|late| late.to_string());
         let slow_commits = late_log_report.map(|late| late.to_string()).or(slow_commits);
+        let clock = self.node.clock().read();
 
         [
             ("no_early_replies", self.early_reply_alarm()),
             ("disk_low", disk_low_alarm(&disk)),
             ("log_full", log_full_alarm(&disk)),
-            ("snapshot_failed", self.stats.files.snapshot_alarm()),
-            ("clock", self.clock().and_then(|(now, correction)| clock_alarm(now, correction))),
+            ("snapshot_failed", self.node.stats.files.snapshot_alarm()),
+            ("clock", clock.and_then(|(now, correction)| clock_alarm(now, correction))),
             ("diverged", diverged),
             ("distant_nodes", distant_nodes),
-            ("election_timeout", self.stats.latency.quorum_rtt().alarm(self.timing)),
+            ("election_timeout", self.node.stats.latency.quorum_rtt().alarm(self.node.timing)),
             ("slow_commits", slow_commits),
-            ("write_offs", write_off_alarm(&*self.host, self.proposals.applied().now)),
-            ("damaged_file", self.stats.files.damage_alarm(&*self.clocks)),
+            ("write_offs", write_off_alarm(&*self.node.host, self.node.proposals.applied().now)),
+            ("damaged_file", self.node.stats.files.damage_alarm(&*self.node.clocks)),
             ("replace_node", self.faulty_members().find_map(|faulty| self.data_loss_alarm(faulty))),
             ("cloned_node", self.faulty_members().find_map(duplicate_alarm)),
         ]
@@ -71,13 +78,13 @@ impl ClusterNode {
     /// Returns why this node should not take over as the leader: a disk alarm, or else the reason
     /// that it is not ready.
     pub(super) fn fault(&self) -> Option<Unfit> {
-        let disk = self.disk_usage();
-        let files = &self.stats.files;
-        Some(match self.readiness() {
+        let disk = self.node.disk_usage();
+        let files = &self.node.stats.files;
+        Some(match self.node.readiness() {
             Err(NotReady::LogFull) => Unfit::LogFull,
             _ if disk.is_low => Unfit::DiskLow,
             _ if files.snapshot_alarm().is_some() => Unfit::SnapshotFailed,
-            _ if files.damage_alarm(&*self.clocks).is_some() => Unfit::DamagedFile,
+            _ if files.damage_alarm(&*self.node.clocks).is_some() => Unfit::DamagedFile,
             Err(NotReady::NoLeader) => Unfit::NoLeader,
             Err(NotReady::NoLink(_)) => Unfit::CannotForward,
             Err(NotReady::CatchingUp) => Unfit::CatchingUp,
@@ -89,12 +96,12 @@ impl ClusterNode {
 
     /// Explains why Redis clients get no early replies, although they are enabled on this node.
     fn early_reply_alarm(&self) -> Option<String> {
-        let early_replies = self.early_replies.as_ref()?;
+        let early_replies = self.node.early_replies.as_ref()?;
         let lacks_flag = |leader: &NodeId| {
-            let statuses = self.peer_statuses.lock().unwrap_or_else(PoisonError::into_inner);
+            let statuses = self.node.peer_statuses.lock().unwrap_or_else(PoisonError::into_inner);
             statuses.get(leader).is_some_and(|status| !status.replies_early)
         };
-        match self.leader().filter(lacks_flag) {
+        match self.node.leader().filter(lacks_flag) {
             Some(leader) => Some(format!(
                 "node {leader} is the leader and runs without `--redis-reply early`, so all \
                  replies wait for the log: set the flag on all nodes"
@@ -105,63 +112,58 @@ impl ClusterNode {
 
     /// Records the longest wait for the log since the last call. Call it once per monitor round.
     pub(super) fn record_waits(&self) {
-        let commit = self.stats.latency.batch_delay().take_longest();
-        let longest = commit.max(self.proposals.take_longest_wait());
+        let commit = self.node.stats.latency.batch_delay().take_longest();
+        let longest = commit.max(self.node.proposals.take_longest_wait());
         // Nothing commits without a leader, and that condition is reported separately.
-        let longest = longest.filter(|_| self.leader().is_some());
-        let slow_wait = self.stats.latency.slow_threshold(self.timing);
-        self.stats
-            .latency
-            .slow_commits()
-            .record_second(longest.map(Duration::from_nanos), slow_wait);
+        let longest = longest.filter(|_| self.node.leader().is_some());
+        let slow_wait = self.node.stats.latency.slow_threshold(self.node.timing);
+        let longest = longest.map(Duration::from_nanos);
+        self.node.stats.latency.slow_commits().record_second(longest, slow_wait);
     }
 
     /// Returns a report if commit latency persistently exceeds the timeouts of this node's callers.
     pub fn late_log(&self) -> Option<LateLogReport> {
-        self.stats.latency.late_log().report()
+        self.node.stats.latency.late_log().report()
     }
 
     /// Records that the log did not decide a request within its caller's timeout, `within`.
     pub fn record_deadline_miss(&self, within: Nanos) {
-        self.stats.latency.missed_waits.add(within.get());
+        self.node.stats.latency.missed_waits.add(within.get());
     }
 
     /// Compares commit latency with the callers' timeouts, and adapts batching to the distance
     /// between the nodes. Call it once per monitor round, after the status requests that measure the
     /// round trips.
     pub(super) fn update_late_log(&self, voters: &[NodeId]) {
-        let log_latency = self.proposals.applied_waits.take_average();
-        let caller_timeout = self.stats.latency.missed_waits.take_average();
-        let mut round_trips = core::mem::take(&mut *self.stats.latency.round_trips());
+        let latency = &self.node.stats.latency;
+        let log_latency = self.node.proposals.applied_waits.take_average();
+        let caller_timeout = latency.missed_waits.take_average();
+        let mut round_trips = core::mem::take(&mut *latency.round_trips());
         // Requests to a failed node also time out. Unlike a distant node, it has no link.
-        round_trips.retain(|node, _| self.links.is_up(*node));
+        round_trips.retain(|node, _| self.node.links.is_up(*node));
         self.record_round_trips(&round_trips);
-        let this_node = self.proposals.node();
+        let this_node = self.node.proposals.node();
         round_trips.insert(this_node, Duration::ZERO);
         let to_majority = needed_round_trip(&round_trips, voters, this_node);
-        self.stats.latency.quorum_rtt().record_second(to_majority, self.timing);
+        latency.quorum_rtt().record_second(to_majority, self.node.timing);
 
-        let Some(leader) = self.leader() else {
-            return self.stats.latency.late_log().record_no_leader();
+        let Some(leader) = self.node.leader() else {
+            return latency.late_log().record_no_leader();
         };
 
         let round_trip = needed_round_trip(&round_trips, voters, leader);
-        self.stats.latency.late_log().record_second(LatencySample {
-            log_latency,
-            caller_timeout,
-            round_trip,
-        });
+        latency.late_log().record_second(LatencySample { log_latency, caller_timeout, round_trip });
 
-        let distance = self.stats.latency.late_log().distance().as_nanos() as u64;
-        self.stats.latency.batch_delay().set_round_trip(distance);
-        self.proposals.set_round_trip(distance);
+        let distance = latency.late_log().distance().as_nanos() as u64;
+        latency.batch_delay().set_round_trip(distance);
+        self.node.proposals.set_round_trip(distance);
     }
 
     /// Returns the current members that have lost data or have a duplicate process.
     fn faulty_members(&self) -> impl Iterator<Item = FaultyMember> {
-        let members = self.raft_status().members;
+        let members = self.node.raft_status().members;
         let faulty =
-            self.peers.faults().into_iter().map(|(node, fault)| FaultyMember { node, fault });
+            self.node.peers.faults().into_iter().map(|(node, fault)| FaultyMember { node, fault });
         faulty.filter(move |faulty| members.iter().any(|member| member.node == faulty.node))
     }
 
@@ -172,7 +174,7 @@ impl ClusterNode {
             MemberFault::Duplicate(_) => return None,
         };
 
-        let self_replaces = self.peers.local().reuses_stable_node_ids.load(Ordering::Relaxed);
+        let self_replaces = self.node.peers.local().reuses_stable_node_ids.load(Ordering::Relaxed);
         let remedy = match fault {
             MemberFault::Empty if self_replaces => {
                 "a leader with --self-replace assigns it a new Raft node id automatically"
@@ -182,7 +184,26 @@ impl ClusterNode {
         };
 
         let text = format!("node {node} {description}, and no longer participates; {remedy}");
-        Some(if self.leader().is_some() { text } else { format!("{text}. {NO_QUORUM_ADVICE}") })
+        let has_leader = self.node.leader().is_some();
+        Some(if has_leader { text } else { format!("{text}. {NO_QUORUM_ADVICE}") })
+    }
+
+    /// Adds the round trips of one monitor round to the histograms.
+    fn record_round_trips(&self, round_trips: &BTreeMap<NodeId, Duration>) {
+        let mut histograms = self.node.stats.latency.round_trip_histograms();
+        for (node, round_trip) in round_trips {
+            let nanos = u64::try_from(round_trip.as_nanos()).unwrap_or(u64::MAX);
+            histograms.entry(*node).or_default().record(nanos);
+        }
+    }
+
+    /// Describes the mistakes in `--leader-priorities`.
+    pub fn priority_warnings(&self) -> Vec<String> {
+        let members: Vec<NodeId> = self.node.connectivity().into_keys().collect();
+        let statuses = self.node.peer_statuses().into_iter();
+        let digests: Vec<_> =
+            statuses.map(|(node, status)| (node, status.priorities_digest)).collect();
+        self.node.priorities.warnings(&members, &digests)
     }
 }
 

@@ -31,19 +31,17 @@ const CHECKSUM_KEYS_MAX: u64 = 200_000;
 )]
 pub struct TooLargeToHash(u64);
 
-impl ClusterNode {
-    /// Requests a checksum. If this node is the leader, its next entry makes every node hash its
-    /// state.
-    pub fn request_checksum(&self) -> Result<(), TooLargeToHash> {
-        let size = self.host.state().size();
-        if size > CHECKSUM_KEYS_MAX && !self.host.state().are_holds_enabled() {
-            return Err(TooLargeToHash(size));
-        }
-
-        self.stats.due.request_checksum();
-        self.proposals.wake.notify_one();
-        Ok(())
+/// Requests a checksum. If this node is the leader, its next entry makes every node hash its
+/// state.
+pub fn request_checksum(node: &ClusterNode) -> Result<(), TooLargeToHash> {
+    let size = node.host.state().size();
+    if size > CHECKSUM_KEYS_MAX && !node.host.state().are_holds_enabled() {
+        return Err(TooLargeToHash(size));
     }
+
+    node.stats.due.request_checksum();
+    node.proposals.wake.notify_one();
+    Ok(())
 }
 
 pub(super) fn rounds_per_checksum(state: &State) -> u64 {

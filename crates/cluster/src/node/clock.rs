@@ -2,7 +2,7 @@
 //!
 //! Suppose that the system clocks were an hour fast, and are then corrected. Rate-limit windows
 //! cannot move backwards, so they keep a [window offset](tollkeeper_engine::time::WindowOffset) of
-//! an hour. An operator removes the offset with [`ClusterNode::repair_clock`].
+//! an hour. An operator removes the offset with [`ClusterClock::repair`].
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -38,57 +38,62 @@ pub enum ClockRepairError {
     TimedOut,
 }
 
-impl ClusterNode {
+/// A view of a node that reads and repairs the cluster's wall time.
+pub struct ClusterClock<'a> {
+    pub(super) node: &'a ClusterNode,
+}
+
+impl ClusterClock<'_> {
     /// Returns the time according to this node's log, and the correction that a majority's clocks
     /// call for. `None` if either is unknown.
-    pub(super) fn clock(&self) -> Option<(Now, ClockCorrection)> {
-        let raw = self.clocks.raw();
-        let now = self.proposals.applied().now_at(raw)?;
-        Some((now, self.stats.majority_clock().correction(now, raw)?))
+    pub(super) fn read(&self) -> Option<(Now, ClockCorrection)> {
+        let raw = self.node.clocks.raw();
+        let now = self.node.proposals.applied().now_at(raw)?;
+        Some((now, self.node.stats.majority_clock().correction(now, raw)?))
     }
 
     /// Returns how far windows are ahead of a majority's clocks, or `None` unless a majority has
     /// reported.
     pub fn window_offset_seconds(&self) -> Option<f64> {
-        let (now, correction) = self.clock()?;
+        let (now, correction) = self.read()?;
         Some((i128::from(now.aligned().as_nanos()) - i128::from(correction.target)) as f64 / 1e9)
     }
 
     /// Sets the cluster's wall time to that of a majority's clocks, and waits for the result.
     ///
     /// Windows that would then be in the future become the current windows, and keep their usage.
-    pub async fn repair_clock(&self) -> Result<(), ClockRepairError> {
-        self.ensure_leader()?;
-        let Some((now, _)) = self.clock().filter(|(_, correction)| correction.clocks_agree) else {
+    pub async fn repair(&self) -> Result<(), ClockRepairError> {
+        self.node.ensure_leader()?;
+        let Some((now, _)) = self.read().filter(|(_, correction)| correction.clocks_agree) else {
             return Err(ClockRepairError::NoAgreement);
         };
-        if self.is_clock_in_sync() {
+        if self.is_in_sync() {
             return Ok(());
         }
         if now.window_offset.seconds == 0 {
-            self.require_apply_version(CLOCK_APPLY_VERSION)?;
+            self.node.require_apply_version(CLOCK_APPLY_VERSION)?;
         }
 
-        self.stats.due.clock_repair.store(true, Ordering::Relaxed);
+        self.node.stats.due.clock_repair.store(true, Ordering::Relaxed);
         let mut waited = Duration::ZERO;
         let mut applied = None;
-        while !self.is_clock_in_sync() && waited < REPAIR_TIME_MAX {
+        while !self.is_in_sync() && waited < REPAIR_TIME_MAX {
             sleep(REPAIR_INTERVAL).await;
-            let before = core::mem::replace(&mut applied, self.proposals.applied().log_id);
-            let last = self.raft.metrics().borrow_watched().last_log_index;
+            let before = core::mem::replace(&mut applied, self.node.proposals.applied().log_id);
+            let last = self.node.raft.metrics().borrow_watched().last_log_index;
             // An entry that stays unapplied is taken to mean that the table is being copied.
             let is_copying = before == applied && last > applied.map(|id| id.index);
-            if !(is_copying && self.is_in_contact()) {
+            if !(is_copying && self.node.is_in_contact()) {
                 waited += REPAIR_INTERVAL;
             }
         }
 
-        self.stats.due.clock_repair.store(false, Ordering::Relaxed);
-        if self.is_clock_in_sync() { Ok(()) } else { Err(ClockRepairError::TimedOut) }
+        self.node.stats.due.clock_repair.store(false, Ordering::Relaxed);
+        if self.is_in_sync() { Ok(()) } else { Err(ClockRepairError::TimedOut) }
     }
 
-    fn is_clock_in_sync(&self) -> bool {
-        self.clock().is_some_and(|(now, correction)| {
+    fn is_in_sync(&self) -> bool {
+        self.read().is_some_and(|(now, correction)| {
             now.aligned().as_nanos().abs_diff(correction.target) < SECOND
         })
     }

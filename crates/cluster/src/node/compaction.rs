@@ -16,19 +16,17 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::time::{sleep, sleep_until, timeout};
+use tokio::time::sleep_until;
 
 use crate::runtime::blocking::run_blocking;
 use crate::stats::files::LocalSnapshot;
-use crate::storage::log_budget::{DiskUsage, LogCapacity};
+use crate::storage::log_budget::LogCapacity;
 use crate::storage::shared::SharedStorage;
 use crate::timing::tick::Tick;
 
+use super::ClusterNode;
 use super::handover::Handover;
-use super::{ClusterNode, LocalSnapshotError};
-
-/// How often the log and the disk are measured. An idle log is measured only on the slow tick.
-const MEASURE_INTERVAL: Duration = Tick::FAST;
+use super::snapshots::MEASURE_INTERVAL;
 
 /// The log is idle if it grows by at most this many entries between measurements. Share holders
 /// renew their leases even without traffic.
@@ -45,38 +43,6 @@ const COUNTER_BYTES: u64 = 32;
 
 /// The delay before retrying a failed snapshot.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(5);
-
-/// How long [`ClusterNode::compact`] waits for the purge. A leader retains entries that it is still
-/// replicating.
-const PURGE_TIME_MAX: Duration = Duration::from_secs(3);
-
-impl ClusterNode {
-    pub fn disk_usage(&self) -> DiskUsage {
-        self.log.disk_usage()
-    }
-
-    /// Returns approximately how much of the log this node would replay after a restart.
-    pub fn bytes_to_replay(&self) -> u64 {
-        self.log.log.bytes_from(self.raft_status().snapshot.unwrap_or_default())
-    }
-
-    /// Takes a snapshot, and purges the entries that it covers. Does not need a quorum.
-    pub async fn compact(&self) -> Result<(), LocalSnapshotError> {
-        let index = self.snapshot_at(self.status().applied).await?.index;
-        let purge = async {
-            while self.disk_usage().log_max.is_some() && self.raft_status().purged < Some(index) {
-                let _ = self.raft.trigger().purge_log(index).await;
-                sleep(MEASURE_INTERVAL).await;
-            }
-            // Files are deleted once the purge is durable, and `disk_usage` reflects that after the
-            // next measurement.
-            sleep(Tick::SLOW + 2 * MEASURE_INTERVAL).await;
-        };
-        // The snapshot has been written, so a slow purge is not an error.
-        let _ = timeout(PURGE_TIME_MAX, purge).await;
-        Ok(())
-    }
-}
 
 /// The log indexes of the two newest snapshots.
 #[derive(Default)]
@@ -153,12 +119,12 @@ pub(super) async fn run_compaction(node: Weak<ClusterNode>, storage: SharedStora
         }
 
         let step = STEP_BYTES.max(disk.snapshot).min(allowed.max(disk.log) / 4);
-        let is_due = is_full || node.bytes_to_replay() >= step;
+        let is_due = is_full || node.snapshots().bytes_to_replay() >= step;
         let has_new_entries = Some(raft.applied) > last;
         let may_write = || disk.has_capacity_for_file(disk.snapshot) && pause.is_zero();
         if is_due && has_new_entries && may_write() {
             // Raft ignores the trigger if it is already writing a snapshot.
-            let _ = node.trigger_snapshot().await;
+            let _ = node.snapshots().trigger().await;
         }
     }
 }

@@ -47,58 +47,61 @@ impl VoterProgress {
     }
 }
 
-impl ClusterNode {
-    /// Waits until the other voters have applied every entry that this node has applied. Returns
-    /// the voters that did not confirm in time.
-    ///
-    /// Must run on the state machine's thread. Another thread can receive the result of a change
-    /// before its entry is recorded as applied.
-    pub async fn confirm_applied(&self) -> Vec<NodeId> {
-        let index = self.proposals.applied().log_id.map_or(0, |log_id| log_id.index);
-        let within = self.timing.stall_timeout(TIMEOUT_MIN).min(TIMEOUT_MAX);
-        let confirmations = self.other_voters().into_iter().map(|(node, progress)| async move {
-            match timeout(within, self.poll_applied(node, &progress, index)).await {
-                Ok(true) => None,
-                Ok(false) => Some(node),
-                Err(_) => {
-                    *progress.missed() = index;
-                    Some(node)
-                }
+/// Waits until the other voters have applied every entry that this node has applied. Returns
+/// the voters that did not confirm in time.
+///
+/// Must run on the state machine's thread. Another thread can receive the result of a change
+/// before its entry is recorded as applied.
+pub async fn confirm_applied(running: &ClusterNode) -> Vec<NodeId> {
+    let index = running.proposals.applied().log_id.map_or(0, |log_id| log_id.index);
+    let within = running.timing.stall_timeout(TIMEOUT_MIN).min(TIMEOUT_MAX);
+    let confirmations = other_voters(running).into_iter().map(|(node, progress)| async move {
+        match timeout(within, poll_applied(running, node, &progress, index)).await {
+            Ok(true) => None,
+            Ok(false) => Some(node),
+            Err(_) => {
+                *progress.missed() = index;
+                Some(node)
             }
-        });
-        join_all(confirmations).await.into_iter().flatten().collect()
-    }
-
-    fn other_voters(&self) -> BTreeMap<NodeId, Arc<VoterProgress>> {
-        let others = self.raft.voter_ids().filter(|node| *node != self.proposals.node());
-        let mut known = self.peer_progress.lock().unwrap_or_else(PoisonError::into_inner);
-        *known = others.map(|node| (node, known.get(&node).cloned().unwrap_or_default())).collect();
-        known.clone()
-    }
-
-    /// Polls `node` until it has applied `index`. Returns `false` at once if the node is out of
-    /// contact, so that one failed node does not slow down every change.
-    async fn poll_applied(&self, node: NodeId, progress: &VoterProgress, index: u64) -> bool {
-        let mut applied = progress.applied.lock().await;
-        let mut pause = POLL_INTERVAL_MIN;
-        while *applied < index {
-            if !self.links.is_up(node) {
-                return false;
-            }
-            let response = self.peers.request(node, Bytes::from_static(&[STATUS_REQUEST])).await;
-            if let Some(status) = response.ok().and_then(|bytes| NodeStatus::decode(bytes, 0)) {
-                *applied = status.applied;
-            }
-            if *applied >= index {
-                break;
-            }
-            // The node is connected, but is stuck or far behind.
-            if *applied < *progress.missed() {
-                return false;
-            }
-            sleep(pause).await;
-            pause = (2 * pause).min(POLL_INTERVAL_MAX);
         }
-        true
+    });
+    join_all(confirmations).await.into_iter().flatten().collect()
+}
+
+fn other_voters(running: &ClusterNode) -> BTreeMap<NodeId, Arc<VoterProgress>> {
+    let others = running.raft.voter_ids().filter(|node| *node != running.proposals.node());
+    let mut known = running.peer_progress.lock().unwrap_or_else(PoisonError::into_inner);
+    *known = others.map(|node| (node, known.get(&node).cloned().unwrap_or_default())).collect();
+    known.clone()
+}
+
+/// Polls `node` until it has applied `index`. Returns `false` at once if the node is out of
+/// contact, so that one failed node does not slow down every change.
+async fn poll_applied(
+    running: &ClusterNode,
+    node: NodeId,
+    progress: &VoterProgress,
+    index: u64,
+) -> bool {
+    let mut applied = progress.applied.lock().await;
+    let mut pause = POLL_INTERVAL_MIN;
+    while *applied < index {
+        if !running.links.is_up(node) {
+            return false;
+        }
+        let response = running.peers.request(node, Bytes::from_static(&[STATUS_REQUEST])).await;
+        if let Some(status) = response.ok().and_then(|bytes| NodeStatus::decode(bytes, 0)) {
+            *applied = status.applied;
+        }
+        if *applied >= index {
+            break;
+        }
+        // The node is connected, but is stuck or far behind.
+        if *applied < *progress.missed() {
+            return false;
+        }
+        sleep(pause).await;
+        pause = (2 * pause).min(POLL_INTERVAL_MAX);
     }
+    true
 }

@@ -108,7 +108,7 @@ fn find_damage(storage: &SharedStorage, log: &Log, found_at: u64) -> Option<Dama
 /// damage.
 async fn repair(node: &ClusterNode, damage: DamagedFile, storage: &SharedStorage) {
     let Some(number) = damage.snapshot else { return repair_log(node).await };
-    if node.snapshot_at(node.status().applied).await.is_ok() {
+    if node.snapshots().take_at(node.status().applied).await.is_ok() {
         let storage = Arc::clone(storage);
         let _ = run_blocking(move || lock(&storage).remove(number)).await;
     }
@@ -122,14 +122,14 @@ async fn repair_log(node: &ClusterNode) {
         node.log.log.request_rollover();
     }
 
-    let _ = node.compact().await;
+    let _ = node.snapshots().compact().await;
     if node.raft_status().purged < damaged_until && node.ensure_leader().is_ok() {
         // A leader retains entries that a follower still needs, but it cannot send the damaged
         // entry.
-        let error = node.transfer(None).await.err().map(|error| error.to_string());
+        let error = node.leadership().transfer(None).await.err().map(|error| error.to_string());
         logging::warn!(error, "this node's log is damaged; transferring leadership");
     }
 
     // More entries may have been appended to the segment before the rollover.
-    let _ = node.compact().await;
+    let _ = node.snapshots().compact().await;
 }

@@ -56,7 +56,7 @@ async fn hand_over(node: Arc<ClusterNode>) {
 
     if let Some(to) = successor(&statuses.collect()) {
         let why = "its log is full";
-        let error = node.transfer(Some(to)).await.err().map(|error| error.to_string());
+        let error = node.leadership().transfer(Some(to)).await.err().map(|error| error.to_string());
         logging::warn!(why, to, error, "this node cannot serve requests; transferring leadership");
     }
 

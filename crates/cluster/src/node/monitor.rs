@@ -32,7 +32,7 @@ use crate::timing::tick::Tick;
 use crate::types::{LogId, NodeId, TypeConfig, stable_node_id};
 
 use super::ClusterNode;
-use super::checksums::{ROUNDS_PER_CHECKSUM, rounds_per_checksum};
+use super::checksums::{ROUNDS_PER_CHECKSUM, request_checksum, rounds_per_checksum};
 use super::handover::successor;
 use super::messages::queue_bytes_max;
 use super::priorities::PriorityTransfers;
@@ -87,7 +87,7 @@ pub(super) async fn monitor(running: Weak<ClusterNode>, role_changed: Arc<Notify
         let is_between_rounds = core::mem::replace(&mut round_at, next_round) == next_round;
         if is_between_rounds {
             // After a restart or a partition, a leader needs clock reports before it can serve.
-            if running.ensure_leader().is_ok() && running.clock().is_none() {
+            if running.ensure_leader().is_ok() && running.clock().read().is_none() {
                 fetch_statuses(&running, &others, &voters).await;
             }
             continue;
@@ -147,23 +147,24 @@ impl Monitor {
             compare_tables(&running.stats, &own_status, *node, peer);
         }
 
-        running.record_waits();
-        running.update_late_log(voters);
-        let alarms = running.alarms();
+        running.health().record_waits();
+        running.health().update_late_log(voters);
+        let alarms = running.health().alarms();
         let is_healthy =
             statuses.len() == others.len() && alarms.iter().all(|(_, text)| text.is_none());
         self.healthy_at = applied.log_id.filter(|_| is_healthy);
         for (alarm, text) in alarms {
             self.logger.record_alarm(raw, alarm, text);
         }
-        self.logger.record_warnings(raw, running.priority_warnings());
+        self.logger.record_warnings(raw, running.health().priority_warnings());
 
         let better = running.ensure_leader().ok().and_then(|()| better_leader(voters, statuses));
         self.unavailable_rounds = if better.is_some() { self.unavailable_rounds + 1 } else { 0 };
         if let Some((why, to)) =
             better.filter(|_| self.unavailable_rounds >= UNAVAILABLE_ROUNDS_MAX)
         {
-            let error = running.transfer(Some(to)).await.err().map(|error| error.to_string());
+            let error =
+                running.leadership().transfer(Some(to)).await.err().map(|error| error.to_string());
             logging::warn!(
                 why,
                 to,
@@ -180,7 +181,7 @@ impl Monitor {
             // expired counters. If there is no checksum entry, propose a fence, which carries only
             // a timestamp.
             let is_due = self.rounds.is_multiple_of(rounds_per_checksum(running.host.state()));
-            if !is_due || running.request_checksum().is_err() {
+            if !is_due || request_checksum(running).is_err() {
                 running.stats.due.fence.store(true, Ordering::Relaxed);
                 running.proposals.wake.notify_one();
             }
@@ -257,7 +258,7 @@ fn update_self_report(running: &ClusterNode, voters: &[NodeId]) {
     let linked_voters = voters.iter().copied().filter(is_linked).count();
     let has_links = linked_voters > voters.len() / 2;
     running.stats.report.linked_voters.store(linked_voters as u64, Ordering::Relaxed);
-    running.stats.report.record_fault(running.fault());
+    running.stats.report.record_fault(running.health().fault());
     running
         .stats
         .report
@@ -289,7 +290,7 @@ async fn check_early_replies(running: &ClusterNode) {
     if running.early_replies.as_ref().is_some_and(|early_replies| early_replies.must_step_down())
         && running.ensure_leader().is_ok()
     {
-        let error = running.transfer(None).await.err().map(|error| error.to_string());
+        let error = running.leadership().transfer(None).await.err().map(|error| error.to_string());
         logging::error!(
             error,
             "writes with early replies were rejected when applied; transferring leadership"
@@ -324,7 +325,7 @@ async fn check_fast_clock_reports(
         "a majority of nodes report that this node's clock runs fast; transferring leadership. \
          Check this machine's clock"
     );
-    match running.transfer(None).await {
+    match running.leadership().transfer(None).await {
         Ok(_) => _ = running.stats.counts.clock_handovers.fetch_add(1, Ordering::Relaxed),
         Err(error) => {
             logging::error!(error = error.to_string(), "the leadership could not be transferred")

@@ -14,17 +14,6 @@ use crate::unfit::Unfit;
 use super::ClusterNode;
 use super::status::NodeStatus;
 
-impl ClusterNode {
-    /// Describes the mistakes in `--leader-priorities`.
-    pub fn priority_warnings(&self) -> Vec<String> {
-        let members: Vec<NodeId> = self.connectivity().into_keys().collect();
-        let statuses = self.peer_statuses().into_iter();
-        let digests: Vec<_> =
-            statuses.map(|(node, status)| (node, status.priorities_digest)).collect();
-        self.priorities.warnings(&members, &digests)
-    }
-}
-
 /// A node's attempts to move leadership by priority. At most one runs at a time.
 #[derive(Default)]
 pub(super) struct PriorityTransfers {
@@ -54,7 +43,7 @@ impl PriorityTransfers {
         for voter in voters.iter().copied().filter(|voter| *voter != node.proposals.node()) {
             let status = statuses.get(&voter);
             let has_fast_clock = node.stats.placement().has_fast_clock(voter);
-            let is_lagging = node.stored_index(voter) < Some(applied_before);
+            let is_lagging = node.leadership().stored_index(voter) < Some(applied_before);
             let unfit = status
                 .map_or(Some(Unfit::Unresponsive), |status| reported_unfit(status, &own))
                 .or(has_fast_clock.then_some(Unfit::FastClock))
@@ -82,8 +71,9 @@ impl PriorityTransfers {
         });
         node.stats.report.record_pending_transfer(next.map(|(_, pending)| pending));
 
-        let best = node.ranked_successors().first().copied();
-        if let Some(to) = best.filter(|best| node.effective_priority(*best) > own.priority)
+        let best = node.leadership().ranked_successors().first().copied();
+        if let Some(to) =
+            best.filter(|best| node.leadership().effective_priority(*best) > own.priority)
             && self.attempt.as_ref().is_none_or(JoinHandle::is_finished)
         {
             self.attempt = Some(tokio::spawn(transfer(Arc::clone(node), to)));
@@ -105,8 +95,10 @@ fn reported_unfit(voter: &NodeStatus, leader: &NodeStatus) -> Option<Unfit> {
 async fn transfer(node: Arc<ClusterNode>, to: NodeId) {
     // A transfer pauses the log, so start it only if the target is keeping up at this moment. An
     // operator may suspend priorities during the wait.
-    let is_caught_up = node.await_caught_up(to, node.timing.election).await;
-    if node.ensure_leader().is_err() || node.effective_priority(to) <= node.status().priority {
+    let leadership = node.leadership();
+    let is_caught_up = leadership.await_caught_up(to, node.timing.election).await;
+    if node.ensure_leader().is_err() || leadership.effective_priority(to) <= node.status().priority
+    {
         return;
     }
     if !is_caught_up {
@@ -115,7 +107,7 @@ async fn transfer(node: Arc<ClusterNode>, to: NodeId) {
         return node.stats.placement().record_health(to, false, node.clocks.raw());
     }
 
-    let error = match node.transfer(Some(to)).await {
+    let error = match leadership.transfer(Some(to)).await {
         Ok(leader) if leader == to => {
             node.stats.counts.priority_transfers.fetch_add(1, Ordering::Relaxed);
             logging::info!(to, "transferred leadership to a node of higher priority");

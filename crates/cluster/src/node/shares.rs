@@ -141,58 +141,56 @@ impl ShareManager {
     }
 }
 
-impl ClusterNode {
-    /// Releases this node's shares before a graceful shutdown, so that they are not written off.
-    ///
-    /// If the remaining holders are a minority, they would have no quorum to release their own
-    /// shares later, so they are dismissed too. Never returns without a quorum.
-    pub async fn release_shares(&self) {
-        self.share_holder.stop();
-        while self.share_holder.id().is_some() {
-            sleep(LEAVE_INTERVAL).await;
-        }
-
-        let voters: Vec<u64> = self.raft.voter_ids().collect();
-        let remaining = || connected_share_holders(self, &voters);
-        let minority = 1..=voters.len() / 2;
-        if voters.contains(&self.proposals.node()) && minority.contains(&remaining()) {
-            let _ = self.share_holder.submit_step(NO_SHARE_HOLDER, ShareHolderStep::Dismiss).await;
-            while remaining() > 0 {
-                sleep(LEAVE_INTERVAL).await;
-            }
-        }
+/// Releases this node's shares before a graceful shutdown, so that they are not written off.
+///
+/// If the remaining holders are a minority, they would have no quorum to release their own
+/// shares later, so they are dismissed too. Never returns without a quorum.
+pub async fn release_shares(running: &ClusterNode) {
+    running.share_holder.stop();
+    while running.share_holder.id().is_some() {
+        sleep(LEAVE_INTERVAL).await;
     }
 
-    /// Makes `node` release its shares before it is removed, because it cannot flush afterwards. If
-    /// it does not do so in time, its shares are written off.
-    pub(crate) async fn revoke_shares(&self, node: NodeId) {
-        let share_holders = || self.host.state().share_registry().holders().to_vec();
-        let has_shares = || share_holders().iter().any(|share_holder| share_holder.node == node);
-        let is_reachable = || node == self.proposals.node() || self.links.is_up(node);
-        if share_holders().is_empty() || !is_reachable() {
-            return;
+    let voters: Vec<u64> = running.raft.voter_ids().collect();
+    let remaining = || connected_share_holders(running, &voters);
+    let minority = 1..=voters.len() / 2;
+    if voters.contains(&running.proposals.node()) && minority.contains(&remaining()) {
+        let _ = running.share_holder.submit_step(NO_SHARE_HOLDER, ShareHolderStep::Dismiss).await;
+        while remaining() > 0 {
+            sleep(LEAVE_INTERVAL).await;
         }
+    }
+}
 
-        let left = async {
-            while let Ok(Err(_)) =
-                self.share_holder.submit_step(NO_SHARE_HOLDER, ShareHolderStep::Dismiss).await
-            {
-                sleep(LEAVE_INTERVAL).await;
-            }
-            while has_shares() {
-                sleep(LEAVE_INTERVAL).await;
-            }
-        };
+/// Makes `node` release its shares before it is removed, because it cannot flush afterwards. If
+/// it does not do so in time, its shares are written off.
+pub(crate) async fn revoke_shares(running: &ClusterNode, node: NodeId) {
+    let share_holders = || running.host.state().share_registry().holders().to_vec();
+    let has_shares = || share_holders().iter().any(|share_holder| share_holder.node == node);
+    let is_reachable = || node == running.proposals.node() || running.links.is_up(node);
+    if share_holders().is_empty() || !is_reachable() {
+        return;
+    }
 
-        let dismissal =
-            LocalShareHolder::lease_for(self.timing, self.proposals.tuning()).dismissal_duration();
-        if timeout(Duration::from_nanos(dismissal.get() / 4 * 3), left).await.is_err() {
-            logging::warn!(
-                target: LOG_TARGET,
-                node,
-                "the node has not released its quota shares, so they will be written off"
-            );
+    let left = async {
+        while let Ok(Err(_)) =
+            running.share_holder.submit_step(NO_SHARE_HOLDER, ShareHolderStep::Dismiss).await
+        {
+            sleep(LEAVE_INTERVAL).await;
         }
+        while has_shares() {
+            sleep(LEAVE_INTERVAL).await;
+        }
+    };
+
+    let dismissal = LocalShareHolder::lease_for(running.timing, running.proposals.tuning())
+        .dismissal_duration();
+    if timeout(Duration::from_nanos(dismissal.get() / 4 * 3), left).await.is_err() {
+        logging::warn!(
+            target: LOG_TARGET,
+            node,
+            "the node has not released its quota shares, so they will be written off"
+        );
     }
 }
 

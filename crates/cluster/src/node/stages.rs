@@ -2,7 +2,6 @@
 //! slow disk from a slow link or an overloaded node.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::metrics::stage_histogram::StageCounts;
@@ -23,25 +22,16 @@ pub struct StageTimes {
     pub round_trips: BTreeMap<NodeId, StageCounts>,
 }
 
-impl ClusterNode {
-    pub fn stage_times(&self) -> StageTimes {
-        let syncs = self.log.log.sync_times();
-        let round_trips = self.stats.latency.round_trip_histograms();
-        StageTimes {
-            local_queue: self.proposals.queue_waits.counts(),
-            leader_queue: self.stats.latency.leader_queue.counts(),
+impl StageTimes {
+    pub fn collect(node: &ClusterNode) -> Self {
+        let syncs = node.log.log.sync_times();
+        let round_trips = node.stats.latency.round_trip_histograms();
+        Self {
+            local_queue: node.proposals.queue_waits.counts(),
+            leader_queue: node.stats.latency.leader_queue.counts(),
             fsync: syncs.counts(),
             unfinished_fsync_nanos: syncs.unfinished_nanos(SystemClock::raw()),
             round_trips: round_trips.iter().map(|(node, times)| (*node, times.counts())).collect(),
-        }
-    }
-
-    /// Adds the round trips of one monitor round to the histograms.
-    pub(super) fn record_round_trips(&self, round_trips: &BTreeMap<NodeId, Duration>) {
-        let mut histograms = self.stats.latency.round_trip_histograms();
-        for (node, round_trip) in round_trips {
-            let nanos = u64::try_from(round_trip.as_nanos()).unwrap_or(u64::MAX);
-            histograms.entry(*node).or_default().record(nanos);
         }
     }
 }

@@ -18,8 +18,9 @@ use tollkeeper_cluster::versions::{
 };
 use tollkeeper_cluster::{
     CAUGHT_UP_ENTRIES, CatchUpStatus, ClockRepairError, ClusterNode, LocalSnapshot,
-    LocalSnapshotError, Member, MembershipError, NodeId, NotLeader, ReplacementError,
-    SharedStorage, TooLargeToHash, TransferError, confirm, query_hosts, stable_node_id,
+    LocalSnapshotError, Member, MembershipChanges, MembershipError, NodeId, NotLeader,
+    ReplacementError, SharedStorage, TooLargeToHash, TransferError, confirm, confirm_applied,
+    query_hosts, replace_empty_node, request_checksum, stable_node_id,
 };
 use tollkeeper_engine::batch::{CommandBatch, LogHealth, SubmitError};
 use tollkeeper_engine::billing::totals::{LastResponse, Span};
@@ -119,7 +120,7 @@ impl Consensus for ClusterBridge {
     }
 
     fn record_deadline_miss(&self, within: Nanos) {
-        self.node.record_deadline_miss(within);
+        self.node.health().record_deadline_miss(within);
     }
 
     fn proposal_timeout(&self) -> Duration {
@@ -341,7 +342,7 @@ impl ClusterControl for ClusterBridge {
     }
 
     fn confirm_changes(&self) -> ClusterFuture<Vec<u64>> {
-        self.on_cluster_thread(|node| async move { Ok(node.confirm_applied().await) })
+        self.on_cluster_thread(|node| async move { Ok(confirm_applied(&node).await) })
     }
 
     fn apply_policy(&self, submission: PolicySubmission) -> ChangeReply {
@@ -381,7 +382,7 @@ impl ClusterControl for ClusterBridge {
             }
             if cluster_node.was_removed(node) && self_replace && node == stable_node_id(node) {
                 let member = Member { peer, clients: String::new() };
-                return Ok(cluster_node.replace_empty_node(node, member, identity).await?);
+                return Ok(replace_empty_node(&cluster_node, node, member, identity).await?);
             }
             if cluster_node.was_removed(node) {
                 return Err(CommandError::WasRemoved(node));
@@ -399,7 +400,7 @@ impl ClusterControl for ClusterBridge {
                         let invited = [(node, member.clone())].into();
                         invite_all(&cluster_node.peers, &invited, identity).await?;
                         ensure_memory(&cluster_node.peers, node, used).await?;
-                        cluster_node
+                        MembershipChanges::new(&cluster_node)
                             .add_learner(node, member.clone())
                             .await
                             .map_err(CommandError::from)
@@ -414,7 +415,7 @@ impl ClusterControl for ClusterBridge {
 
     fn promote(&self, node: u64) -> ClusterFuture<Promotion> {
         self.on_cluster_thread(|cluster_node| async move {
-            Ok(match cluster_node.promote(node).await? {
+            Ok(match MembershipChanges::new(&cluster_node).promote(node).await? {
                 CatchUpStatus::Voter => Promotion::Votes,
                 CatchUpStatus::Learner { lag } => {
                     Promotion::Learns { lag, lag_max: CAUGHT_UP_ENTRIES }
@@ -426,7 +427,7 @@ impl ClusterControl for ClusterBridge {
     fn check_removal(&self, node: u64, died_at: Option<UtcTime>) -> ClusterFuture<Option<Span>> {
         let service = Arc::clone(&self.service);
         self.on_cluster_thread(|cluster_node| async move {
-            cluster_node.check_removal(node)?;
+            MembershipChanges::new(&cluster_node).check_removal(node)?;
             Ok(service.removal(node).check(died_at)?)
         })
     }
@@ -434,7 +435,7 @@ impl ClusterControl for ClusterBridge {
     fn remove(&self, node: u64, died_at: Option<UtcTime>) -> ClusterFuture<Option<Span>> {
         let service = Arc::clone(&self.service);
         self.on_cluster_thread(|cluster_node| async move {
-            cluster_node.check_removal(node)?;
+            MembershipChanges::new(&cluster_node).check_removal(node)?;
             let removal = service.removal(node);
             match died_at {
                 Some(died_at) => removal.record_death(died_at).await?,
@@ -452,7 +453,7 @@ impl ClusterControl for ClusterBridge {
             }
 
             let expected = removal.expected_gap();
-            cluster_node.remove(node).await?;
+            MembershipChanges::new(&cluster_node).remove(node).await?;
             let Some(expected) = expected else { return Ok(None) };
             Ok(Some(removal.recorded_gap(expected).await))
         })
@@ -460,7 +461,8 @@ impl ClusterControl for ClusterBridge {
 
     fn transfer(&self, to: Option<u64>, suspension: Duration) -> ClusterFuture<u64> {
         self.on_cluster_thread(|cluster_node| async move {
-            let leader = cluster_node.transfer_and_suspend_priorities(to, suspension).await;
+            let leader =
+                cluster_node.leadership().transfer_and_suspend_priorities(to, suspension).await;
             leader.map_err(|error| match error {
                 TransferError::TimedOut { .. } => CommandError::TransferTimedOut(error),
                 _ => error.into(),
@@ -470,22 +472,22 @@ impl ClusterControl for ClusterBridge {
 
     fn resume_priorities(&self) -> ClusterFuture<()> {
         self.on_cluster_thread(
-            |cluster_node| async move { Ok(cluster_node.resume_priorities().await?) },
+            |node| async move { Ok(node.leadership().resume_priorities().await?) },
         )
     }
 
     fn snapshot(&self) -> ClusterFuture<()> {
-        self.on_cluster_thread(|cluster_node| async move { Ok(cluster_node.compact().await?) })
+        self.on_cluster_thread(|node| async move { Ok(node.snapshots().compact().await?) })
     }
 
     fn repair_clock(&self) -> ClusterFuture<()> {
-        self.on_cluster_thread(|cluster_node| async move { Ok(cluster_node.repair_clock().await?) })
+        self.on_cluster_thread(|node| async move { Ok(node.clock().repair().await?) })
     }
 
     fn request_hash(&self) -> ClusterFuture<()> {
         self.on_cluster_thread(|cluster_node| async move {
             cluster_node.ensure_leader()?;
-            Ok(cluster_node.request_checksum()?)
+            Ok(request_checksum(&cluster_node)?)
         })
     }
 }
@@ -519,7 +521,8 @@ async fn take_snapshot(
 ) -> Result<TakenSnapshot, SnapshotFailure> {
     let began = SystemClock::raw();
     let LocalSnapshot { number, counts: limit_counts, .. } = node
-        .snapshot_now()
+        .snapshots()
+        .take_now()
         .await
         .map_err(|error| SnapshotFailure::NotWritten(NodeError::new(error)))?;
     let seconds = SystemClock::raw().saturating_sub(began) as f64 / 1e9;

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tollkeeper_cluster::{ClusterNode, ListedMember, PendingTransfer};
+use tollkeeper_cluster::{ClusterNode, ListedMember, PendingTransfer, StageTimes};
 use tollkeeper_engine::time::SECOND;
 use tollkeeper_platform::metrics::catalog;
 use tollkeeper_platform::metrics::export::MetricsPage;
@@ -69,12 +69,12 @@ pub(super) fn write_metrics(page: &mut MetricsPage, node: &ClusterNode, service:
     let offsets = peers().map(|(id, status)| (id, status.seconds_ahead_of(&own)));
     page.write_rows(&catalog::CLUSTER_CLOCK_OFFSET, offsets);
 
-    let late_log_report = node.late_log().unwrap_or_default();
+    let late_log_report = node.health().late_log().unwrap_or_default();
     page.write_single(&catalog::CLUSTER_SNAPSHOT, raft.snapshot.unwrap_or_default());
     page.write_single(&catalog::CLUSTER_LOG, node.disk_usage().log);
     page.write_single(
         &catalog::CLUSTER_WINDOW_OFFSET,
-        node.window_offset_seconds().unwrap_or_default(),
+        node.clock().window_offset_seconds().unwrap_or_default(),
     );
     page.write_single(&catalog::CLUSTER_LATE_LOG, late_log_report.log_latency.as_secs_f64());
     page.write_single(&catalog::CLUSTER_CALLER_WAIT, late_log_report.caller_timeout.as_secs_f64());
@@ -93,7 +93,7 @@ fn write_latencies(page: &mut MetricsPage, node: &ClusterNode) {
     page.write_summary(&catalog::CLUSTER_COMMIT, quantiles, sum_seconds, commits.count);
     page.write_single(&catalog::CLUSTER_COMMITS, commits.count);
 
-    let stages = node.stage_times();
+    let stages = StageTimes::collect(node);
     let queues = [(["local"], stages.local_queue), (["leader"], stages.leader_queue)];
     page.write_stage_histogram(&catalog::CLUSTER_QUEUE, queues);
     page.write_stage_histogram(&catalog::CLUSTER_FSYNC, [([""; 0], stages.fsync)]);
@@ -108,7 +108,7 @@ pub(super) fn stage_totals(node: &ClusterNode) -> BTreeMap<Stage, StageTotals> {
         unfinished_nanos: 0,
     };
 
-    let stages = node.stage_times();
+    let stages = StageTimes::collect(node);
     let unfinished_nanos = stages.unfinished_fsync_nanos;
     let mut all = BTreeMap::from([
         (Stage::LocalQueue, totals(stages.local_queue)),
@@ -127,7 +127,7 @@ pub(super) fn alarms(
     node: &ClusterNode,
     service: &Service,
 ) -> impl Iterator<Item = (&'static str, Option<String>)> {
-    node.alarms().into_iter().chain([("emergency", service.outage_overrides().describe())])
+    node.health().alarms().into_iter().chain([("emergency", service.outage_overrides().describe())])
 }
 
 /// Returns the cluster's status as this node sees it. `problem` is the reason that the node is not
@@ -186,13 +186,13 @@ pub(super) fn status(
         alarms: alarms(node, service)
             .filter_map(|(name, text)| Some((name.into(), text?)))
             .collect(),
-        warnings: node.priority_warnings(),
+        warnings: node.health().priority_warnings(),
         term: raft.term,
         applied: local_status.applied,
         cluster_time_ns: now.time.as_nanos(),
         wall_time: format_time(now.utc),
         calendar_time: format_time(now.calendar()),
-        clock_lead_seconds: node.window_offset_seconds(),
+        clock_lead_seconds: node.clock().window_offset_seconds(),
         log_bytes: disk.log,
         log_bytes_max: disk.log_max,
         disk_free_bytes: disk.free,

@@ -6,7 +6,9 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tollkeeper_cluster::{ClusterNode, Host, Member, MemberFault, NodeId, NodeParts};
+use tollkeeper_cluster::{
+    ClusterNode, Host, Member, MemberFault, NodeId, NodeParts, release_shares,
+};
 use tollkeeper_disk::{DiskError, replacement_remedy};
 use tollkeeper_platform::logging;
 
@@ -95,7 +97,7 @@ impl ClusterThread {
         if node.leader() != Some(node.proposals.node()) {
             return;
         }
-        let transferred = self.runtime.spawn(async move { node.transfer(None).await });
+        let transferred = self.runtime.spawn(async move { node.leadership().transfer(None).await });
         match tokio::time::timeout(TRANSFER_TIME_MAX, transferred).await {
             Ok(Ok(Ok(leader))) => logging::info!(leader, "transferred leadership"),
             Ok(Ok(Err(error))) => {
@@ -113,7 +115,7 @@ impl ClusterThread {
 
     async fn release_shares(&self) {
         let node = Arc::clone(&self.node);
-        let result = self.runtime.spawn(async move { node.release_shares().await });
+        let result = self.runtime.spawn(async move { release_shares(&node).await });
         if tokio::time::timeout(FINAL_FLUSH_TIME_MAX, result).await.is_err() {
             logging::warn!(
                 "the final flush did not reach a quorum in time; this node's quota shares may be \
@@ -130,8 +132,8 @@ impl ClusterThread {
         let leave = async {
             tokio::join!(self.stop_early_replies(), self.release_shares());
             self.transfer_leadership().await;
-            if node.bytes_to_replay() >= REPLAY_BYTES_MIN {
-                let snapshot = async move { node.snapshot_at(node.status().applied).await };
+            if node.snapshots().bytes_to_replay() >= REPLAY_BYTES_MIN {
+                let snapshot = async move { node.snapshots().take_at(node.status().applied).await };
                 let _ = self.runtime.spawn(snapshot).await;
             }
         };

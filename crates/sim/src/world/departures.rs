@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
-use tollkeeper_cluster::{CatchUpStatus, ClusterNode};
+use tollkeeper_cluster::{CatchUpStatus, ClusterNode, MembershipChanges, release_shares};
 use tollkeeper_engine::time::UtcTime;
 use tollkeeper_service::Service;
 
@@ -154,8 +154,8 @@ impl World {
                 service.member_sync().announce_stop().await;
             };
             let left = async {
-                cluster_node.release_shares().await;
-                let _ = cluster_node.transfer(None).await;
+                release_shares(&cluster_node).await;
+                let _ = cluster_node.leadership().transfer(None).await;
             };
             let _ = timeout(Duration::from_secs(3), async { tokio::join!(flushed, left) }).await;
             has_left.store(true, Ordering::Relaxed);
@@ -185,7 +185,7 @@ impl World {
         let id = self.nodes[node].id;
         self.retry_at_leader("the removal", |running, service| async move {
             if running.proposals.node() == id {
-                let _ = running.transfer(None).await;
+                let _ = running.leadership().transfer(None).await;
                 return false;
             }
             if let Some(died_at) = died_at
@@ -195,7 +195,7 @@ impl World {
                 return false;
             }
             service.member_sync().request_leave(id).await;
-            running.remove(id).await.is_ok() || running.was_removed(id)
+            MembershipChanges::new(&running).remove(id).await.is_ok() || running.was_removed(id)
         });
     }
 
@@ -205,10 +205,10 @@ impl World {
         self.oracle.lock().unwrap().votes.on_saved(node, None);
         self.start(node);
         self.retry_at_leader("the learner", |running, _| async move {
-            running.add_learner(id, member(node)).await.is_ok()
+            MembershipChanges::new(&running).add_learner(id, member(node)).await.is_ok()
         });
         self.retry_at_leader("the vote", |running, _| async move {
-            running.promote(id).await == Ok(CatchUpStatus::Voter)
+            MembershipChanges::new(&running).promote(id).await == Ok(CatchUpStatus::Voter)
         });
         self.serve_for(500);
     }

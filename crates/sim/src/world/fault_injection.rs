@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use tollkeeper_cluster::ClusterNode;
+use tollkeeper_cluster::{ClusterNode, release_shares};
 use tollkeeper_disk::faulty;
 
 use crate::clients::policy_change;
@@ -197,11 +197,11 @@ impl World {
                 // and one of them takes over.
                 self.schedule_on_all(|cluster_node| async move {
                     if !cluster_node.raft.is_leader() {
-                        let _ = cluster_node.compact().await;
+                        let _ = cluster_node.snapshots().compact().await;
                         return;
                     }
                     tokio::time::sleep(Duration::from_millis(300)).await;
-                    let _ = cluster_node.transfer(None).await;
+                    let _ = cluster_node.leadership().transfer(None).await;
                 });
             }
             Fault::Restart => {
@@ -225,13 +225,16 @@ impl World {
                         .await;
                         // Like a real node, stop even if the other share holders do not leave.
                         let _ =
-                            timeout(Duration::from_secs(2), cluster_node.release_shares()).await;
+                            timeout(Duration::from_secs(2), release_shares(&cluster_node)).await;
                         if transfers_leadership {
-                            let _ =
-                                timeout(Duration::from_secs(2), cluster_node.transfer(None)).await;
+                            let _ = timeout(
+                                Duration::from_secs(2),
+                                cluster_node.leadership().transfer(None),
+                            )
+                            .await;
                         }
                     } else {
-                        cluster_node.release_shares().await;
+                        release_shares(&cluster_node).await;
                     }
                     has_left.store(true, Ordering::Relaxed);
                 });
@@ -249,7 +252,7 @@ impl World {
             Fault::DownUntilPurged => {
                 self.crash(target, random.between(900, 1500));
                 self.schedule_on_all(|cluster_node| async move {
-                    _ = cluster_node.trigger_snapshot().await
+                    _ = cluster_node.snapshots().trigger().await
                 });
             }
         }
@@ -274,10 +277,12 @@ impl World {
                 self.nodes[leader].paused_until = Some(self.tick + ticks);
                 self.expired_lease_term = term.filter(|_| ticks > LEASE_TICKS_LEFT);
             }
-            Fault::TransferLeader => up.spawn(async move { _ = cluster_node.transfer(None).await }),
+            Fault::TransferLeader => {
+                up.spawn(async move { _ = cluster_node.leadership().transfer(None).await })
+            }
             Fault::StopLeader => up.spawn(async move {
                 cluster_node.early_replies.as_ref().unwrap().stop().await;
-                let _ = cluster_node.transfer(None).await;
+                let _ = cluster_node.leadership().transfer(None).await;
                 has_left.store(true, Ordering::Relaxed);
             }),
             _ => {
@@ -327,7 +332,7 @@ impl World {
     fn snapshot(&self, node: usize) {
         let up = self.running_node(node);
         let cluster_node = Arc::clone(&up.cluster_node);
-        up.spawn(async move { _ = cluster_node.trigger_snapshot().await });
+        up.spawn(async move { _ = cluster_node.snapshots().trigger().await });
     }
 
     /// Separates the nodes for which `is_in` holds from the others, until tick `until`.
