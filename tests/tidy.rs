@@ -306,7 +306,7 @@ const BREAKS: &[(&str, &str, &str)] = &[
         "`cluster::peer::handshake`",
     ),
     ("crates/engine/src/dead.rs", "//! Dead.", "no `mod`"),
-    ("benches/dead.rs", "//! Dead.", "no `mod`"),
+    ("benches/cargo/dead.rs", "//! Dead.", "no `mod`"),
     ("protocol/src/status.rs", "    NewOne = 0x0302,", "lacks `| 0x0302 | newone |`"),
     ("protocol/src/limits.rs", "pub const NEW_MAX: u64 = 4 * 1_024;", "lacks `| new | 4096 |`"),
     ("protocol/SPEC.md", "| code | name |\n| 2 | frame_bytes | 65,537 |", "| 65537 |` is not"),
@@ -572,8 +572,8 @@ fn is_declared(path: &str, files: &Files) -> bool {
     match (directory, name) {
         (_, "lib" | "main") | ("tests" | "protocol/tests", _) => true,
         // Several benches share this module; each declares it.
-        ("benches", "common") => declares("benches/loopback.rs", "mod common;"),
-        ("benches", _) => declares("Cargo.toml", &format!("name = \"{name}\"")),
+        ("benches/cargo", "common") => declares("benches/cargo/loopback.rs", "mod common;"),
+        ("benches/cargo", _) => declares("Cargo.toml", &format!("name = \"{name}\"")),
         _ => [".rs", "/mod.rs", "/lib.rs", "/main.rs"]
             .iter()
             .any(|parent| declares(&format!("{directory}{parent}"), &format!("mod {name};"))),

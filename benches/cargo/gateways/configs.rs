@@ -10,10 +10,10 @@ use tollkeeper_testkit::{Directory, run};
 use crate::common::{Server, Transport, free_addresses, socket_directory};
 use crate::valkey::TOKEN_BUCKET;
 
-const NGINX: &str = include_str!("../../examples/gateways/nginx/nginx.conf");
-const NGINX_LUA: &str = include_str!("../../examples/gateways/nginx-lua/nginx.conf");
-const ENVOY: &str = include_str!("../../examples/gateways/envoy/envoy.yaml");
-const LUA_CLIENT: &str = include_str!("../../clients/lua/tollkeeper.lua");
+const NGINX: &str = include_str!("../../../examples/gateways/nginx/nginx.conf");
+const NGINX_LUA: &str = include_str!("../../../examples/gateways/nginx-lua/nginx.conf");
+const ENVOY: &str = include_str!("../../../examples/gateways/envoy/envoy.yaml");
+const LUA_CLIENT: &str = include_str!("../../../clients/lua/tollkeeper.lua");
 
 const EXAMPLE_SOCKETS: &str = "/run/tollkeeper";
 const PROXY_PASS: &str = "proxy_pass http://127.0.0.1:9000;";

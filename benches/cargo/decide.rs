@@ -171,7 +171,7 @@ struct Example {
 const EXAMPLES: [Example; 3] = [
     Example {
         name: "media, one limit",
-        file: include_str!("../examples/policies/media.toml"),
+        file: include_str!("../../examples/policies/media.toml"),
         api: "media",
         counters: 1,
         values: &[("method", "POST"), ("path", "/v1/images")],
@@ -180,7 +180,7 @@ const EXAMPLES: [Example; 3] = [
     },
     Example {
         name: "generate, two limits",
-        file: include_str!("../examples/policies/generate.toml"),
+        file: include_str!("../../examples/policies/generate.toml"),
         api: "generate",
         counters: 2,
         values: &[("method", "POST"), ("path", "/txt2img"), ("tier", "premium")],
@@ -189,7 +189,7 @@ const EXAMPLES: [Example; 3] = [
     },
     Example {
         name: "vault, four limits",
-        file: include_str!("../examples/policies/vault.toml"),
+        file: include_str!("../../examples/policies/vault.toml"),
         api: "vault",
         counters: 4,
         values: &[
