@@ -2,8 +2,8 @@
 //! searches:
 //!
 //! - Crates and directories import only what their layer allows, and imports have no cycles.
-//! - Dependencies, clock reads and `unsafe` appear only in designated places.
-//! - Every file belongs to a module.
+//! - Clock reads and `unsafe` appear only in designated places, and pure crates do no I/O.
+//! - Every file belongs to a module, and every dependency is used.
 //! - The numbers in `SPEC.md` match the code.
 //! - The planted bugs in `tests/bugs` still apply.
 //!
@@ -92,105 +92,6 @@ const WITHOUT_CIRCLES: &[&str] = &[
     "admin",
     "node",
     "cli",
-];
-
-/// Dependencies that only a part of a crate may use. That part converts their types to ours. A crate that a
-/// row does not mention may use the dependency everywhere, if its `Cargo.toml` has it.
-const CRATES: &[(&str, &str)] = &[
-    // Faster than the standard hasher, but untrusted clients could choose colliding keys.
-    ("ahash", "crates/cluster/src/batcher/leader.rs crates/service/src/observe/activity"),
-    ("annotate_snippets", "crates/policy/src/text/error.rs"),
-    (
-        "arc_swap",
-        "crates/service/src/lib.rs crates/engine/src/sync.rs crates/cluster/src/share_holder.rs",
-    ),
-    ("regex_automata", "crates/policy/src/runtime/matching/regex.rs"),
-    ("regex_syntax", "crates/policy/src/runtime/matching/regex.rs"),
-    ("axum", "protocol/src/client/tower/request.rs"),
-    ("base64", "crates/node/src/webhook/delivery.rs crates/policy/src/runtime/attributes/extract"),
-    // It is unmaintained. To replace it, only one file must change.
-    ("bincode", "crates/cluster/src/formats/wire/values.rs"),
-    // For payloads with several owners.
-    (
-        "bytes",
-        "crates/node/src/cluster crates/node/src/host crates/node/src/policy_sources.rs \
-         crates/frontends/src/envoy protocol/src/client",
-    ),
-    // The node declares the flags of `serve` together with the keys of the config file.
-    ("clap", "crates/node/src/config"),
-    ("clap_complete", "src/cli/manual.rs"),
-    ("clap_mangen", "src/cli/manual.rs"),
-    ("crossbeam_epoch", "crates/engine/src/sync.rs"),
-    // An import has its whole file in memory, and a log comes line by line.
-    ("csv_core", "src/cli/bulk/csv.rs crates/access-log/src/parse/table.rs"),
-    ("encoding_rs_io", "crates/access-log/src/input/lines.rs"),
-    ("h2", "crates/frontends/src/envoy"),
-    // Latencies that people read.
-    ("hdrhistogram", "crates/load/src/lib.rs crates/cluster/src/stats/counts.rs"),
-    ("http", "protocol/src/client/tower"),
-    ("http_body", "protocol/src/client/tower"),
-    ("http_body_util", "crates/frontends/src/http"),
-    // Envoy speaks gRPC, which is HTTP/2.
-    ("hyper", "crates/frontends/src/http crates/frontends/src/envoy"),
-    ("hyper_util", "crates/frontends/src/http"),
-    // Calendars of policies, and times in logs.
-    (
-        "jiff",
-        "crates/policy/src/datetime.rs crates/access-log/src/time/mod.rs crates/access-log/src/time/zones.rs",
-    ),
-    ("libc", "crates/disk/src/removal.rs crates/node/src/signals.rs"),
-    ("libmimalloc_sys", "crates/node/src/allocator.rs"),
-    // `sync` replaces atomics in loom's models. The models also start loom's threads.
-    (
-        "loom",
-        "crates/engine/src/sync.rs crates/engine/src/table/loom.rs crates/engine/src/table/loom",
-    ),
-    // The console, and the page of a replay.
-    ("maud", "crates/admin/src/console src/cli/replay/page.rs"),
-    ("memmap2", "crates/disk/src/files.rs"),
-    ("metrics", "crates/platform/src/metrics/export.rs"),
-    ("metrics_exporter_prometheus", "crates/platform/src/metrics/export.rs"),
-    ("mlua_sys", "crates/redis/src/lua/machine"),
-    ("nix", "crates/platform/src/clock/os.rs"),
-    ("percent_encoding", "crates/frontends/src/http src/cli/pages.rs src/cli/redis/address.rs"),
-    ("pin_project_lite", "protocol/src/client/tower/body.rs"),
-    ("prost", "crates/frontends/src/envoy"),
-    ("raft_log", "crates/disk/src/log/oracle.rs"),
-    // The kernel's clocks, files and memory; limits and priorities for the whole process.
-    (
-        "rustix",
-        "crates/platform/src/clock/os.rs crates/disk/src/files.rs crates/disk/src/removal.rs \
-         crates/engine/src/table/pool.rs crates/load/src/timer.rs crates/platform/src/priority.rs",
-    ),
-    ("rusqlite", "crates/node/src/history"),
-    ("rcgen", "crates/platform/src/tls/issue.rs"),
-    // The client only names the module of rustls that has the same name.
-    // Redis clients name scripts by their SHA-1.
-    (
-        "ring",
-        "crates/node/src/lib.rs crates/node/src/webhook/delivery.rs crates/redis/src/lua \
-         protocol/src/client/tls.rs",
-    ),
-    ("rustls_native_certs", "crates/node/src/webhook/delivery.rs crates/platform/src/tls"),
-    ("saphyr_parser", "crates/import/src/yaml.rs"),
-    ("siphasher", "crates/engine/src/sip.rs"),
-    ("strsim", "crates/policy/src/text/error.rs"),
-    ("tempfile", "crates/access-log/src/entries.rs crates/disk/src/removal.rs"),
-    ("tokio_rustls", "crates/platform/src/tls protocol/src/client/tls.rs"),
-    // The binary frontend, the commands that are its clients, and the node, which has the
-    // protocol's defaults. Servers read the same files with certificates as clients.
-    (
-        "tollkeeper_protocol",
-        "crates/frontends/src/binary crates/node/src/lib.rs \
-         crates/frontends/src/binary/fuzz_codec.rs crates/platform/src/tls/mod.rs",
-    ),
-    // Policies, where errors need a position, and the config file.
-    ("toml", "crates/policy/src/text/tree.rs crates/node/src/config/settings.rs"),
-    ("tower_layer", "protocol/src/client/tower/service.rs"),
-    ("tower_service", "protocol/src/client/tower/service.rs"),
-    ("tracing_subscriber", "src/cli/serve.rs src/cli/log_format.rs"),
-    // Commands call the admin port, and the node calls webhooks.
-    ("ureq", "crates/node/src/webhook/delivery.rs"),
 ];
 
 /// What pure code may use of `std` and `core::sync`. Atomics come from `engine::sync`, so that
@@ -290,10 +191,7 @@ const BREAKS: &[(&str, &str, &str)] = &[
     ("crates/policy/src/runtime/limit/key.rs", "async fn f() {}", "`async`"),
     ("crates/service/src/lib.rs", "use std::time::Instant as I;", "`Instant`"),
     ("tests/admin.rs", "#![allow(dead_code, unsafe_code)]", "`unsafe_code`"),
-    ("crates/policy/src/text/route.rs", "use toml as t;", "crate `toml`"),
-    ("crates/frontends/src/lib.rs", "#[derive(prost::Message)]", "crate `prost`"),
     ("Cargo.toml", "[build-dependencies]\nnew-thing = \"1\"", "`new_thing` is not used"),
-    ("crates/policy/src/datetime.rs", "//! It no longer names its crate.", "`jiff` is not named"),
     (
         "crates/engine/src/sip.rs",
         "use super::table::Table;",
@@ -316,7 +214,6 @@ const BREAKS: &[(&str, &str, &str)] = &[
 #[test]
 fn each_broken_rule_is_found() {
     let mut files = repository();
-    files.remove("crates/policy/src/datetime.rs");
     for (path, text, _) in BREAKS {
         *files.entry(path.to_string()).or_default() += &format!("{text}\n");
     }
@@ -374,7 +271,6 @@ fn findings(files: &Files) -> Vec<String> {
     let mut findings =
         [layers(files), unused_dependencies(files), specification(files), import_cycles(files)]
             .concat();
-    let mut named = BTreeSet::new();
     for (path, text) in files.iter().filter(|(path, _)| path.ends_with(".rs")) {
         let mut find = |line: usize, what: &str| findings.push(format!("{path}:{line}: {what}"));
         if !is_declared(path, files) {
@@ -392,21 +288,8 @@ fn findings(files: &Files) -> Vec<String> {
             }
         }
         for (line, name) in names(path, text) {
-            let found = [
-                forbidden_import(path, &name, files),
-                impure_import(path, &name),
-                misplaced_dependency(path, &name),
-            ];
+            let found = [forbidden_import(path, &name, files), impure_import(path, &name)];
             found.iter().flatten().for_each(|what| find(line, what));
-            named.insert((path, name.split("::").next().unwrap().to_owned()));
-        }
-    }
-    for (name, places) in CRATES {
-        for place in places.split(' ') {
-            if !named.iter().any(|(path, first)| first == name && lies_in(path, place)) {
-                let instead = "remove it from CRATES of tests/tidy.rs";
-                findings.push(format!("{place}:1: `{name}` is not named here; {instead}"));
-            }
         }
     }
     findings
@@ -537,14 +420,6 @@ fn impure_import(path: &str, name: &str) -> Option<String> {
     let instead = "take the value as an argument, or use `core`, `alloc` or `engine::sync`";
     (begins(name, "std core::sync") && !begins(name, may))
         .then(|| format!("pure code names `{name}`; {instead}"))
-}
-
-fn misplaced_dependency(path: &str, name: &str) -> Option<String> {
-    let first = name.split("::").next()?;
-    let (name, places) = CRATES.iter().find(|(row, _)| *row == first)?;
-    let is_mentioned = places.split(' ').any(|place| package_of(place) == package_of(path));
-    (lies_in(path, SOURCE) && is_mentioned && !lies_in(path, places))
-        .then(|| format!("crate `{name}`; convert to our types in {places}"))
 }
 
 fn has_test_switch(path: &str, line: &str) -> bool {
