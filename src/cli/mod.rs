@@ -116,7 +116,7 @@ enum CliCommand {
     #[command(about = "Check, test, compare, import and apply policies")]
     Policy(policy::PolicyCommand),
     #[command(about = "Replay access logs against a policy to preview denials and suggest limits")]
-    Replay(Box<replay::Replay>),
+    Replay(Box<replay::ReplayArgs>),
     #[command(about = "Show which limits apply to a request, and why")]
     Explain(explain::Explain),
     #[command(about = "Show one subject's current usage of each limit")]

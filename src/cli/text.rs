@@ -1,10 +1,10 @@
-//! Human-readable output that several commands share: decisions, tallies and tables.
+//! Human-readable output that several commands share: decisions and tallies.
 //!
 //! Nothing here prints. Untrusted text must go through [`printable`].
 
 use std::fmt::Write;
 
-pub(super) use crate::admin::humanize::duration;
+pub(super) use crate::admin::humanize::{duration, or_dash, pluralize, table};
 use crate::frontends::http::report::{CheckReport, LimitReport};
 pub(super) use crate::policy::printable;
 
@@ -143,41 +143,8 @@ impl CheckTally {
     }
 }
 
-/// Formats `rows` in aligned columns, with control characters escaped. The columns listed in
-/// `numbers` are right-aligned.
-pub(super) fn table<const N: usize>(rows: &[[String; N]], numbers: &[usize]) -> String {
-    let rows: Vec<_> = rows.iter().map(|row| row.each_ref().map(|cell| printable(cell))).collect();
-    let chars = |cell: &str| cell.chars().count();
-    let width = |column: usize| rows.iter().map(|row| chars(&row[column])).max().unwrap_or(0);
-    let widths: [usize; N] = core::array::from_fn(width);
-
-    let mut text = String::new();
-    for row in &rows {
-        let mut line = String::new();
-        for (column, (cell, width)) in row.iter().zip(widths).enumerate() {
-            let gap = if column == 0 { "" } else { "  " };
-            let _ = if numbers.contains(&column) {
-                write!(line, "{gap}{cell:>width$}")
-            } else {
-                write!(line, "{gap}{cell:<width$}")
-            };
-        }
-        text.push_str(line.trim_end());
-        text.push('\n');
-    }
-    text
-}
-
-pub(super) fn or_dash(value: Option<impl ToString>) -> String {
-    value.map_or("-".to_owned(), |value| value.to_string())
-}
-
 pub(super) fn dash_if_empty(text: &str) -> String {
     or_dash(Some(text).filter(|text| !text.is_empty()))
-}
-
-pub(super) fn pluralize(number: u64, thing: &str) -> String {
-    format!("{number} {thing}{}", if number == 1 { "" } else { "s" })
 }
 
 #[cfg(test)]

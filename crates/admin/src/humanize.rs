@@ -1,4 +1,8 @@
-//! Human-readable numbers for the console and the CLI.
+//! Human-readable numbers and tables for the console and the CLI.
+
+use std::fmt::Write;
+
+use tollkeeper_policy::printable;
 
 const MICROSECOND: u64 = 1_000;
 const MILLISECOND: u64 = 1_000 * MICROSECOND;
@@ -97,6 +101,39 @@ pub fn rate(rate: f32) -> String {
     } else {
         thousands(rate.round() as u64)
     }
+}
+
+/// Formats `rows` in aligned columns, with control characters escaped. The columns listed in
+/// `numbers` are right-aligned.
+pub fn table<const N: usize>(rows: &[[String; N]], numbers: &[usize]) -> String {
+    let rows: Vec<_> = rows.iter().map(|row| row.each_ref().map(|cell| printable(cell))).collect();
+    let chars = |cell: &str| cell.chars().count();
+    let width = |column: usize| rows.iter().map(|row| chars(&row[column])).max().unwrap_or(0);
+    let widths: [usize; N] = core::array::from_fn(width);
+
+    let mut text = String::new();
+    for row in &rows {
+        let mut line = String::new();
+        for (column, (cell, width)) in row.iter().zip(widths).enumerate() {
+            let gap = if column == 0 { "" } else { "  " };
+            let _ = if numbers.contains(&column) {
+                write!(line, "{gap}{cell:>width$}")
+            } else {
+                write!(line, "{gap}{cell:<width$}")
+            };
+        }
+        text.push_str(line.trim_end());
+        text.push('\n');
+    }
+    text
+}
+
+pub fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or("-".to_owned(), |value| value.to_string())
+}
+
+pub fn pluralize(number: u64, thing: &str) -> String {
+    format!("{number} {thing}{}", if number == 1 { "" } else { "s" })
 }
 
 #[cfg(test)]

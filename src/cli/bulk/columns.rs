@@ -42,13 +42,13 @@ pub(super) struct Columns {
 
 /// One `--column COLUMN=NAME_IN_FILE` argument.
 #[derive(Clone)]
-pub(super) struct ColumnMapping {
+pub(in crate::cli) struct ColumnMapping {
     pub(super) column: String,
     pub(super) in_file: String,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ColumnMappingError {
+pub(in crate::cli) enum ColumnMappingError {
     #[error("write COLUMN=NAME_IN_FILE, such as account=customer_id")]
     Malformed,
     #[error("--column has the unknown column `{column}` before the `=`; choose from {known}")]

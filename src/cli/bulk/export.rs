@@ -1,4 +1,4 @@
-//! The `export` subcommands, which write records in a format that `import` reads back.
+//! Writes records in a format that `import` reads back.
 //!
 //! All records are fetched before anything is written, so a server error never leaves a partial
 //! export.
@@ -6,111 +6,53 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::path::Path;
 
-use clap::{Args, ValueEnum};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
-use crate::cli::http::AdminClient;
-use crate::cli::text::pluralize;
-use crate::cli::{fail, succeed};
 use crate::policy::printable;
 
 use super::record_kind::{RecordKind, Scope};
 use super::server::{BatchClient, ServerError};
-use super::{STDIO_PATH, cell, key};
+use super::{cell, key};
 
-#[derive(Args)]
-pub(in crate::cli) struct ExportArgs {
-    /// File to write, or `-` for standard output
-    #[arg(value_name = "FILE", default_value = STDIO_PATH)]
-    path: PathBuf,
-    /// Output format [default: jsonl for a file that ends in .jsonl, .ndjson or .json, and for
-    /// standard output with --json; otherwise csv]
-    #[arg(long)]
-    format: Option<Format>,
-    /// Export only the records of this API
-    #[arg(long, value_name = "API")]
-    api: Option<String>,
-    #[command(flatten)]
-    node: AdminClient,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Format {
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::cli) enum Format {
     Csv,
     Jsonl,
 }
 
 /// A formatted record.
-struct Line {
+pub(in crate::cli) struct Line {
     sort_key: u64,
     text: Box<str>,
     /// How many optional columns `text` includes.
     optional_cells: u8,
 }
 
-impl ExportArgs {
-    pub(in crate::cli) fn run<K: RecordKind>(self) -> ExitCode {
-        let format = self.format();
-        let name = self.path.display().to_string();
-        let lines = match self.list::<K>(format) {
-            Ok(lines) => lines,
-            Err(error) => return fail(&error.to_string()),
+/// Fetches and formats all records, sorted so that the output is deterministic.
+pub(in crate::cli) fn list<K: RecordKind>(
+    server: &mut BatchClient<'_>,
+    api: Option<&str>,
+    format: Format,
+) -> Result<Vec<Line>, ServerError> {
+    let no_author = "";
+    let scope = Scope::fetch(server, api, no_author)?;
+
+    let mut lines = Vec::new();
+    K::export(server, &scope, &mut |sort_key, values| {
+        let last = values[K::EXPORTED.len()..].iter().rposition(|value| !value.is_null());
+        let optional_cells = last.map_or(0, |last| last as u8 + 1);
+        let values = &values[..K::EXPORTED.len() + usize::from(optional_cells)];
+        let text = match format {
+            Format::Csv => csv_line(values),
+            Format::Jsonl => json_line(K::EXPORTED.iter().chain(K::OPTIONAL).copied(), values),
         };
+        lines.push(Line { sort_key, text: text.as_str().into(), optional_cells });
+    })?;
 
-        let write = |out: &mut dyn Write| write::<K>(&lines, format, out);
-        if self.path.as_os_str() == STDIO_PATH {
-            return match write(&mut io::stdout().lock()) {
-                Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-                    fail(&format!("cannot write to standard output: {error}"))
-                }
-                _ => ExitCode::SUCCESS,
-            };
-        }
-
-        match replace_file(&self.path, write) {
-            Err(error) => fail(&format!("cannot write {name}: {error}")),
-            // Print no summary for a path such as `/dev/stdout`, where it would mix with the
-            // records.
-            Ok(()) if !self.path.is_file() => ExitCode::SUCCESS,
-            Ok(()) if self.node.json => {
-                succeed(&json!({ "file": name, "rows": lines.len() }).to_string())
-            }
-            Ok(()) => succeed(&format!("{name} · {}", pluralize(lines.len() as u64, "row"))),
-        }
-    }
-
-    fn format(&self) -> Format {
-        let extension = self.path.extension().unwrap_or_default();
-        let is_json =
-            ["jsonl", "ndjson", "json"].iter().any(|known| extension.eq_ignore_ascii_case(known))
-                || (self.node.json && self.path.as_os_str() == STDIO_PATH);
-        self.format.unwrap_or(if is_json { Format::Jsonl } else { Format::Csv })
-    }
-
-    /// Fetches and formats all records, sorted so that the output is deterministic.
-    fn list<K: RecordKind>(&self, format: Format) -> Result<Vec<Line>, ServerError> {
-        let mut server = BatchClient::new(&self.node, K::PATH)?;
-        let no_author = "";
-        let scope = Scope::fetch(&mut server, self.api.as_deref(), no_author)?;
-
-        let mut lines = Vec::new();
-        K::export(&mut server, &scope, &mut |sort_key, values| {
-            let last = values[K::EXPORTED.len()..].iter().rposition(|value| !value.is_null());
-            let optional_cells = last.map_or(0, |last| last as u8 + 1);
-            let values = &values[..K::EXPORTED.len() + usize::from(optional_cells)];
-            let text = match format {
-                Format::Csv => csv_line(values),
-                Format::Jsonl => json_line(K::EXPORTED.iter().chain(K::OPTIONAL).copied(), values),
-            };
-            lines.push(Line { sort_key, text: text.as_str().into(), optional_cells });
-        })?;
-
-        lines.sort_unstable_by(|a, b| (a.sort_key, &a.text).cmp(&(b.sort_key, &b.text)));
-        Ok(lines)
-    }
+    lines.sort_unstable_by(|a, b| (a.sort_key, &a.text).cmp(&(b.sort_key, &b.text)));
+    Ok(lines)
 }
 
 fn csv_line(values: &[Value]) -> String {
@@ -136,7 +78,11 @@ fn json_line<'n>(names: impl Iterator<Item = &'n str>, values: &[Value]) -> Stri
 }
 
 /// Writes the lines. In CSV, each line is padded to the last optional column that any line uses.
-fn write<K: RecordKind>(lines: &[Line], format: Format, out: &mut dyn Write) -> io::Result<()> {
+pub(in crate::cli) fn write<K: RecordKind>(
+    lines: &[Line],
+    format: Format,
+    out: &mut dyn Write,
+) -> io::Result<()> {
     let mut out = BufWriter::with_capacity(64 << 10, out);
     let optional_columns = match format {
         Format::Csv => lines.iter().map(|line| line.optional_cells).max().unwrap_or(0),
@@ -165,7 +111,10 @@ fn write<K: RecordKind>(lines: &[Line], format: Format, out: &mut dyn Write) -> 
 
 /// Replaces the file at `path` atomically, following symlinks and keeping its permissions. A new
 /// file is readable only by its owner.
-fn replace_file(path: &Path, write: impl Fn(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
+pub(in crate::cli) fn replace_file(
+    path: &Path,
+    write: impl Fn(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<()> {
     let old = fs::metadata(path).ok();
     // Write directly to a pipe or device, because a rename would replace it with a regular file.
     if old.as_ref().is_some_and(|old| !old.is_file()) {

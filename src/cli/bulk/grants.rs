@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value, json};
 
 use crate::admin::bodies::{CreditList, CreditRow, CreditStatement, GrantReport, VoidedId};
-use crate::cli::text::pluralize;
-use crate::cli::warn;
+use crate::admin::humanize::pluralize;
 use crate::policy::{HASH, parse_time};
 
 use super::key::ALL_KEYS;
@@ -15,7 +14,7 @@ use super::record_kind::{
     Record, RecordError, RecordKind, RowDebt, Scope, Surplus, SurplusError, digest, json,
 };
 use super::rows::Row;
-use super::server::{BatchClient, ServerError, progress_bar};
+use super::server::{BatchClient, ServerError};
 use super::values::{ExpiryCell, parse_bool};
 
 pub(in crate::cli) struct Grants;
@@ -114,7 +113,8 @@ impl RecordKind for Grants {
         scope: &Scope,
         write: &mut dyn FnMut(u64, &[Value]),
     ) -> Result<(), ServerError> {
-        let bar = progress_bar("listing credits", 1);
+        let bar = (server.feedback.progress_bar)("listing credits", 1);
+        let warn = server.feedback.warn;
         let mut position = 0;
         let mut unnamed = 0;
 
@@ -123,7 +123,7 @@ impl RecordKind for Grants {
             bar.inc(page.statements.len() as u64);
             for mut statement in page.statements {
                 unnamed += u64::from(!statement.named);
-                let debt = prepare_for_import(&mut statement);
+                let debt = prepare_for_import(&mut statement, warn);
                 for (index, grant) in statement.grants.iter().enumerate() {
                     let is_last = index + 1 == statement.grants.len();
                     position += 1;
@@ -203,7 +203,7 @@ fn is_revoked(row: &mut Row<'_>) -> Result<bool, RecordError> {
 ///
 /// A fully used grant carries the debt in `used`: a grant of 100 with a debt of 30 has a `used`
 /// of 130. If there is no such grant, the debt is returned, for the `debt` column of the last row.
-fn prepare_for_import(statement: &mut CreditStatement) -> Option<u64> {
+fn prepare_for_import(statement: &mut CreditStatement, warn: fn(&str)) -> Option<u64> {
     let CreditStatement { grants, debt, hash, .. } = statement;
     grants.sort_by_key(|grant| grant.revoked_at.is_none());
     if *debt == 0 {

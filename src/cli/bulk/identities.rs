@@ -13,7 +13,7 @@ use super::record_kind::{
     Record, RecordError, RecordKind, Scope, Surplus, SurplusError, digest, json,
 };
 use super::rows::Row;
-use super::server::{BatchClient, ServerError, progress_bar};
+use super::server::{BatchClient, ServerError};
 use super::values::Ambiguity;
 
 pub(in crate::cli) struct Identities;
@@ -224,8 +224,10 @@ fn list(
     attribute: Option<&str>,
     mut visit: impl FnMut(IdentityReport),
 ) -> Result<(), ServerError> {
-    let bar =
-        progress_bar(if attribute.is_some() { "listing tiers" } else { "listing identities" }, 1);
+    let bar = (server.feedback.progress_bar)(
+        if attribute.is_some() { "listing tiers" } else { "listing identities" },
+        1,
+    );
     server.list(&[("api", scope.api.as_deref()), ("attribute", attribute)], |page: IdentityList| {
         bar.set_length(page.all as u64);
         bar.inc(page.identities.len() as u64);

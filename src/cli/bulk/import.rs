@@ -1,19 +1,14 @@
-//! The `import` subcommands: validate a file, apply the changes in batches, and report the result.
+//! Validates a file, and applies its changes in batches.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, IsTerminal, Read};
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::path::Path;
 
-use clap::Args;
 use indicatif::ProgressBar;
-use serde_json::json;
 
 use crate::admin::bodies::BatchGrowth;
-use crate::cli::confirmation::warn_unconfirmed;
-use crate::cli::http::AdminClient;
-use crate::cli::text::pluralize;
-use crate::cli::{fail, print_lines, succeed, warn};
+use crate::admin::humanize::pluralize;
 
 use super::STDIO_PATH;
 use super::columns::{ColumnMapping, ColumnMappingError, Columns};
@@ -22,7 +17,7 @@ use super::plan::Plan;
 use super::problems::Problems;
 use super::record_kind::{RecordError, RecordKind, Removals, Scope, Surplus, SurplusError};
 use super::rows::Rows;
-use super::server::{Batch, BatchClient, ServerError, progress_bar};
+use super::server::{Batch, BatchClient, ServerError};
 
 /// The whole file is held in memory, so that both passes see the same contents.
 const FILE_BYTES_MAX: u64 = 1 << 30;
@@ -31,11 +26,8 @@ const FILE_BYTES_MAX: u64 = 1 << 30;
 /// than half.
 const REMOVALS_ALWAYS_ALLOWED: usize = 10;
 
-/// The summary shows this many leading counts even if they are 0.
-const COUNTS_ALWAYS_SHOWN: usize = 4;
-
 #[derive(Debug, thiserror::Error)]
-enum ImportError {
+pub(in crate::cli) enum ImportError {
     #[error("cannot read {file}: {error}")]
     Unreadable { file: String, error: io::Error },
     #[error(transparent)]
@@ -57,59 +49,41 @@ enum ImportError {
     Server(#[from] ServerError),
 }
 
-#[derive(Args)]
-pub(in crate::cli) struct ImportArgs {
-    /// File to import (CSV with a header, or JSON lines), or `-` for standard input
-    #[arg(value_name = "FILE")]
-    path: PathBuf,
-    /// Validate the file and report what would change, without changing anything
-    #[arg(long)]
-    dry_run: bool,
-    /// Also remove records that are on the server but not in the file
-    #[arg(long)]
-    replace: bool,
-    /// Maximum number of records that --replace may remove [default: 10% of the records, or up to
-    /// 10 if that is at most half of them; 0 if the file has no rows]
-    #[arg(long, value_name = "N", requires = "replace")]
-    max_removals: Option<usize>,
-    /// API that all rows belong to. --replace then does not affect other APIs
-    #[arg(long, value_name = "API")]
-    api: Option<String>,
-    /// Columns to skip, such as name,email
-    #[arg(long, value_name = "COLUMN", value_delimiter = ',')]
-    ignore: Vec<String>,
-    /// Skip all unrecognized columns
-    #[arg(long)]
-    ignore_others: bool,
-    /// Map a column to its name in the file, such as account=customer_id,tier=plan
-    #[arg(long, value_name = "COLUMN=NAME_IN_FILE", value_delimiter = ',')]
-    column: Vec<ColumnMapping>,
-    /// Skip rows without an account, an identity or a key, instead of rejecting the file
-    #[arg(long)]
-    skip_incomplete: bool,
-    #[command(flatten)]
-    node: AdminClient,
+/// The options of an import. The flags of `tollkeeper identity import` have the same names.
+pub(in crate::cli) struct Import<'a> {
+    /// The name of the file, for messages.
+    pub(in crate::cli) file: &'a str,
+    /// The default for the `who` column.
+    pub(in crate::cli) author: &'a str,
+    pub(in crate::cli) api: Option<&'a str>,
+    pub(in crate::cli) dry_run: bool,
+    pub(in crate::cli) replace: bool,
+    pub(in crate::cli) max_removals: Option<usize>,
+    pub(in crate::cli) ignore: &'a [String],
+    pub(in crate::cli) ignore_others: bool,
+    pub(in crate::cli) column: &'a [ColumnMapping],
+    pub(in crate::cli) skip_incomplete: bool,
 }
 
 /// How far an import got, which is reported even if the import fails.
 #[derive(Default)]
-struct ImportProgress<'c> {
-    plan: Plan<'c>,
-    surplus: Surplus,
+pub(in crate::cli) struct ImportProgress {
+    pub(in crate::cli) plan: Plan,
+    pub(in crate::cli) surplus: Surplus,
     /// Whether `plan` and `surplus` are complete.
-    is_planned: bool,
+    pub(in crate::cli) is_planned: bool,
     /// The number of changes, including removals, that the server has acknowledged.
-    applied: usize,
+    pub(in crate::cli) applied: usize,
     /// The number of changes that were sent but not acknowledged.
-    in_doubt: usize,
+    pub(in crate::cli) in_doubt: usize,
     /// All rows up to and including this line have been applied.
-    applied_to_line: Option<u64>,
+    pub(in crate::cli) applied_to_line: Option<u64>,
     /// The nodes that did not confirm the latest batch. The others have applied all batches.
-    unconfirmed: Vec<u64>,
+    pub(in crate::cli) unconfirmed: Vec<u64>,
 }
 
 /// Reads and decodes a file or standard input. `name` is used in warnings.
-pub(super) fn read_text(path: &Path, name: &str) -> io::Result<String> {
+pub(in crate::cli) fn read_text(path: &Path, name: &str, warn: fn(&str)) -> io::Result<String> {
     let source: Box<dyn Read> = if path.as_os_str() != STDIO_PATH {
         Box::new(File::open(path)?)
     } else {
@@ -131,12 +105,16 @@ pub(super) fn read_text(path: &Path, name: &str) -> io::Result<String> {
     Ok(text)
 }
 
-impl ImportArgs {
-    pub(in crate::cli) fn run<K: RecordKind>(self, author: &str) -> ExitCode {
-        let (text, mut server, scope) = match self.prepare::<K>(author) {
-            Ok(prepared) => prepared,
-            Err(cause) => return self.report(&ImportProgress::default(), Err(cause)),
-        };
+impl Import<'_> {
+    /// Imports `text`, the contents of the file. Updates `progress` even if the import fails.
+    pub(in crate::cli) fn run<K: RecordKind>(
+        &self,
+        text: &str,
+        server: &mut BatchClient<'_>,
+        progress: &mut ImportProgress,
+    ) -> Result<(), ImportError> {
+        let scope = Scope::fetch(server, self.api, self.author)?;
+        let scope = Scope { skips_incomplete: self.skip_incomplete, ..scope };
 
         let names = scope.attribute_names().into_iter();
         let attributes =
@@ -147,52 +125,29 @@ impl ImportArgs {
             exported: K::EXPORTED,
             opt_in: K::AMBIGUOUS.iter().copied().filter(is_opt_in).collect(),
             attributes,
-            ignored: self.ignore.clone(),
+            ignored: self.ignore.to_vec(),
             ignores_others: self.ignore_others,
-            mappings: self.column.clone(),
+            mappings: self.column.to_vec(),
         };
 
-        let mut import = ImportProgress::default();
-        if let Err(error) = columns.validate_mappings() {
-            return self.report(&import, Err(error.into()));
-        }
-        let result = self.import::<K>(&text, &columns, &scope, &mut server, &mut import);
-        self.report(&import, result)
+        columns.validate_mappings()?;
+        self.import::<K>(text, &columns, &scope, server, progress)
     }
 
-    fn prepare<K: RecordKind>(
-        &self,
-        author: &str,
-    ) -> Result<(String, BatchClient<'_>, Scope), ImportError> {
-        let text = read_text(&self.path, &self.input_name())
-            .map_err(|error| ImportError::Unreadable { file: self.input_name(), error })?;
-        let mut server = BatchClient::new(&self.node, K::PATH)?;
-        let scope = Scope::fetch(&mut server, self.api.as_deref(), author)?;
-        let scope = Scope { skips_incomplete: self.skip_incomplete, ..scope };
-        Ok((text, server, scope))
-    }
-
-    fn input_name(&self) -> String {
-        if self.path.as_os_str() == STDIO_PATH {
-            "standard input".to_owned()
-        } else {
-            self.path.display().to_string()
-        }
-    }
-
-    fn import<'c, K: RecordKind>(
+    fn import<K: RecordKind>(
         &self,
         text: &str,
-        columns: &'c Columns,
+        columns: &Columns,
         scope: &Scope,
         server: &mut BatchClient<'_>,
-        import: &mut ImportProgress<'c>,
+        import: &mut ImportProgress,
     ) -> Result<(), ImportError> {
-        import.plan = Plan::build::<K>(text, columns, scope, server)?;
-        let plan = &mut import.plan;
+        let mut used_columns = BTreeSet::new();
+        import.plan = Plan::build::<K>(text, columns, &mut used_columns, scope, server)?;
+        let plan = &import.plan;
         if plan.problems.count() > 0 {
             return Err(ImportError::InvalidRows {
-                file: self.input_name(),
+                file: self.file.to_owned(),
                 errors: plan.problems.count(),
             });
         }
@@ -200,15 +155,15 @@ impl ImportArgs {
         if plan.to_send.is_empty() {
             // An empty export in JSON lines has no header, so assume all exported columns.
             let header = Rows::header_columns(text, columns);
-            plan.columns.extend(if header.is_empty() { K::EXPORTED } else { &header });
+            used_columns.extend(if header.is_empty() { K::EXPORTED } else { &header });
             if plan.empty == 0 {
-                warn(&format!("{} has no rows", self.input_name()));
+                (server.feedback.warn)(&format!("{} has no rows", self.file));
             }
         }
 
         if self.replace {
             import.surplus =
-                K::find_surplus(server, scope, &plan.columns, &|id| plan.contains(id))?;
+                K::find_surplus(server, scope, &used_columns, &|id| plan.contains(id))?;
         }
         import.is_planned = true;
 
@@ -220,7 +175,7 @@ impl ImportArgs {
             return Ok(());
         }
 
-        let bar = progress_bar("importing", import.change_count());
+        let bar = (server.feedback.progress_bar)("importing", import.change_count());
         if must_remove_first {
             import.send_removals(server, &bar)?;
         }
@@ -234,7 +189,7 @@ impl ImportArgs {
         &self,
         surplus: &Removals,
         noun: &str,
-        plan: &Plan<'_>,
+        plan: &Plan,
     ) -> Result<(), ImportError> {
         let removals = surplus.rows.len();
         let all = surplus.compared;
@@ -255,102 +210,10 @@ impl ImportArgs {
         }
         Ok(())
     }
-
-    fn report(&self, import: &ImportProgress<'_>, result: Result<(), ImportError>) -> ExitCode {
-        let ImportProgress { plan, applied, in_doubt, applied_to_line, is_planned, .. } = import;
-        let counts = import.counts();
-
-        for line in plan.warnings.lines(&self.input_name()).iter() {
-            warn(&crate::policy::printable(line));
-        }
-        if let Some(line) = plan.first_expired_line {
-            let all = pluralize(plan.expired as u64, "row");
-            warn(&format!(
-                "{}:{line}: `until` has passed; skipping {all} like this",
-                self.input_name()
-            ));
-        }
-
-        warn_unconfirmed(&import.unconfirmed);
-
-        if self.node.json {
-            let mut report = json!({ "dry_run": self.dry_run });
-            for Count { json_name, number, .. } in counts {
-                report[json_name] = is_planned.then_some(number).into();
-            }
-            report["applied"] = json!(applied);
-            report["uncertain"] = json!(in_doubt);
-            report["applied_to_line"] = json!(applied_to_line);
-            if !import.unconfirmed.is_empty() {
-                report["unconfirmed"] = json!(import.unconfirmed);
-            }
-            report["error"] = json!(result.as_ref().err().map(ToString::to_string));
-            report["errors"] = plan.problems.json();
-            report["warnings"] = plan.warnings.json();
-            succeed(&report.to_string());
-        } else if *is_planned && (result.is_ok() || self.dry_run) {
-            let mut parts = Vec::new();
-            for (index, Count { label, number, .. }) in counts.into_iter().enumerate() {
-                if index < COUNTS_ALWAYS_SHOWN || number > 0 {
-                    parts.push(format!("{number} {label}"));
-                }
-            }
-            let dry_run = if self.dry_run { "dry run, which changes nothing: " } else { "" };
-            succeed(&format!("{dry_run}{}", parts.join(" · ")));
-        }
-
-        let Err(error) = result else { return ExitCode::SUCCESS };
-        for line in plan.problems.lines(&self.input_name()) {
-            let _ = print_lines(&mut io::stderr().lock(), &crate::policy::printable(&line));
-        }
-        if applied + in_doubt == 0 {
-            return fail(&format!("{error}\nNothing was changed."));
-        }
-
-        let rows = applied_to_line.map(|line| format!(", with all rows up to line {line}"));
-        fail(&format!(
-            "{error}\nThe import stopped. {applied} of {} changes were applied{}, and the next \
-             {in_doubt} may have been. Run the same command again to finish it.",
-            import.change_count(),
-            rows.unwrap_or_default()
-        ))
-    }
 }
 
-struct Count {
-    json_name: &'static str,
-    label: &'static str,
-    number: usize,
-}
-
-impl ImportProgress<'_> {
-    fn counts(&self) -> [Count; 8] {
-        let Self { plan, surplus, .. } = self;
-        [
-            Count { json_name: "added", label: "added", number: plan.added },
-            Count { json_name: "changed", label: "changed", number: plan.changed },
-            Count { json_name: "removed", label: "removed", number: surplus.records.rows.len() },
-            Count { json_name: "unchanged", label: "unchanged", number: plan.unchanged },
-            Count {
-                json_name: "tiers_removed",
-                label: "left without a tier",
-                number: surplus.tiers.rows.len(),
-            },
-            Count { json_name: "repeated", label: "repeated in the file", number: plan.duplicates },
-            Count {
-                json_name: "ended",
-                label: "skipped because they have expired",
-                number: plan.expired,
-            },
-            Count {
-                json_name: "empty",
-                label: "skipped because they have nothing to record",
-                number: plan.empty,
-            },
-        ]
-    }
-
-    fn change_count(&self) -> usize {
+impl ImportProgress {
+    pub(in crate::cli) fn change_count(&self) -> usize {
         let rows = self.plan.to_send.iter().filter(|is_sent| **is_sent).count();
         rows + self.surplus.records.rows.len() + self.surplus.tiers.rows.len()
     }

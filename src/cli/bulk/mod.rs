@@ -52,17 +52,31 @@ mod plan;
 
 mod import;
 
-mod export;
+pub(super) mod export;
 
 mod offline;
 
+mod command;
+
+use indicatif::ProgressBar;
+
 pub(super) use cell::write as write_cell;
-pub(super) use export::ExportArgs;
+pub(super) use columns::ColumnMapping;
+pub(super) use command::{ExportArgs, FEEDBACK, ImportArgs};
 pub(super) use grants::Grants;
 pub(super) use identities::Identities;
-pub(super) use import::ImportArgs;
+pub(super) use import::{Import, ImportError, ImportProgress, read_text};
 pub(super) use offline::{RecordsError, read_identities, read_overrides};
 pub(super) use overrides::Overrides;
-pub(super) use server::progress_bar;
+pub(super) use record_kind::RecordKind;
+pub(super) use server::{BatchClient, ServerError};
 
 pub(super) const STDIO_PATH: &str = "-";
+
+/// The caller's functions for informing the user while a long operation runs.
+#[derive(Clone, Copy)]
+pub(super) struct Feedback {
+    pub(super) warn: fn(&str),
+    /// Starts a progress bar with a message and a length. The bar ends when it is dropped.
+    pub(super) progress_bar: fn(&'static str, usize) -> ProgressBar,
+}

@@ -8,7 +8,6 @@ use serde::de::DeserializeOwned;
 
 use crate::admin::batches::{self, RowError};
 use crate::admin::bodies::{IdentityRow, OverrideRow};
-use crate::cli::warn;
 use crate::engine::time::UtcTime;
 use crate::policy::{self, Account, Handle, Identity, OverrideRecords, Policy};
 
@@ -39,11 +38,12 @@ enum RecordOrigin {
 fn read_records<K: RecordKind, R: DeserializeOwned>(
     path: &Path,
     scope: &Scope,
+    warn: fn(&str),
     mut on_record: impl FnMut(R) -> Result<RecordOrigin, RowError>,
 ) -> Result<u64, RecordsError> {
     let name = path.display().to_string();
-    let text =
-        read_text(path, &name).map_err(|error| RecordsError::Unreadable(name.clone(), error))?;
+    let text = read_text(path, &name, warn)
+        .map_err(|error| RecordsError::Unreadable(name.clone(), error))?;
 
     let attributes =
         scope.attribute_names().into_iter().filter(|name| !K::COLUMNS.contains(&name.as_str()));
@@ -109,9 +109,10 @@ pub(in crate::cli) fn read_identities(
     policy: &Policy,
     api: &str,
     all: &mut policy::Identities,
+    warn: fn(&str),
 ) -> Result<u64, RecordsError> {
     let scope = Scope { skips_incomplete: true, ..scope(policy, batches::identity_attributes) };
-    read_records::<Identities, _>(path, &scope, |row: IdentityRow| {
+    read_records::<Identities, _>(path, &scope, warn, |row: IdentityRow| {
         let account = row.account.unwrap_or_default();
         let is_selected = row.api.is_none_or(|named| named == api);
         if !is_selected {
@@ -152,18 +153,15 @@ pub(in crate::cli) fn read_overrides(
     path: &Path,
     policy: &Policy,
     all: &mut OverrideRecords,
+    warn: fn(&str),
 ) -> Result<u64, RecordsError> {
-    read_records::<Overrides, _>(
-        path,
-        &scope(policy, batches::key_attributes),
-        |row: OverrideRow| {
-            // Parse as of the epoch, because an override that has since expired may have been in
-            // force when the access log was written.
-            let mut record = row.into_record(UtcTime::default())?;
-            record.key =
-                record.key.map(|key| policy.canonical_key(&record.api, &record.limit, &key));
-            all.put(&record);
-            Ok(RecordOrigin::SameCluster)
-        },
-    )
+    let scope = scope(policy, batches::key_attributes);
+    read_records::<Overrides, _>(path, &scope, warn, |row: OverrideRow| {
+        // Parse as of the epoch, because an override that has since expired may have been in
+        // force when the access log was written.
+        let mut record = row.into_record(UtcTime::default())?;
+        record.key = record.key.map(|key| policy.canonical_key(&record.api, &record.limit, &key));
+        all.put(&record);
+        Ok(RecordOrigin::SameCluster)
+    })
 }

@@ -13,7 +13,7 @@ use super::record_kind::{
     Record, RecordError, RecordKind, Scope, Surplus, SurplusError, digest, json,
 };
 use super::rows::Row;
-use super::server::{Batch, BatchClient, ServerError, progress_bar};
+use super::server::{Batch, BatchClient, ServerError};
 use super::values::ExpiryCell;
 
 pub(in crate::cli) struct Overrides;
@@ -200,7 +200,7 @@ fn list(
     scope: &Scope,
     mut visit: impl FnMut(OverrideReport),
 ) -> Result<(), ServerError> {
-    let bar = progress_bar("listing overrides", 1);
+    let bar = (server.feedback.progress_bar)("listing overrides", 1);
     server.list(&[("api", scope.api.as_deref())], |page: OverrideList| {
         bar.set_length(page.all as u64);
         bar.inc(page.overrides.len() as u64);

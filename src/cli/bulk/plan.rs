@@ -11,7 +11,7 @@ use super::debts::{AmbiguousDebt, Debts};
 use super::problems::{Problems, redact_error};
 use super::record_kind::{Record, RecordKind, Scope, digest};
 use super::rows::{Rows, SkippedCell};
-use super::server::{Batch, BatchClient, ROW_BYTES_MAX, ServerError, progress_bar};
+use super::server::{Batch, BatchClient, ROW_BYTES_MAX, ServerError};
 use super::values::FileAmbiguities;
 
 /// A contradiction between a row and an earlier row.
@@ -27,7 +27,7 @@ enum RowConflict {
 
 /// The result of validating a file.
 #[derive(Default)]
-pub(super) struct Plan<'c> {
+pub(in crate::cli) struct Plan {
     pub(super) problems: Problems,
     pub(super) warnings: Problems,
     /// The number of rows that yield no record.
@@ -42,8 +42,6 @@ pub(super) struct Plan<'c> {
     pub(super) first_expired_line: Option<u64>,
     /// Whether each record, in file order, changes anything on the server.
     pub(super) to_send: Vec<bool>,
-    /// The columns that occur in the rows.
-    pub(super) columns: BTreeSet<&'c str>,
     pub(super) debts: Debts,
     growth: BatchGrowth,
     records: SeenRecords,
@@ -91,11 +89,13 @@ impl SeenRecords {
     }
 }
 
-impl<'c> Plan<'c> {
+impl Plan {
     /// Validates `text` without changing the server. Invalid rows are collected in `problems`.
-    pub(super) fn build<K: RecordKind>(
+    /// Adds the columns that occur in the rows to `used_columns`.
+    pub(super) fn build<'c, K: RecordKind>(
         text: &str,
         columns: &'c Columns,
+        used_columns: &mut BTreeSet<&'c str>,
         scope: &Scope,
         server: &mut BatchClient<'_>,
     ) -> Result<Self, ServerError> {
@@ -105,11 +105,11 @@ impl<'c> Plan<'c> {
         let mut waiting = Vec::new();
         let mut ambiguities = FileAmbiguities::default();
         let mut skipped = BTreeMap::new();
-        let bar = progress_bar("checking", text.len());
+        let bar = (server.feedback.progress_bar)("checking", text.len());
 
         while let Some(mut row) = rows.next_row(&mut plan.problems) {
             let line = row.line;
-            plan.columns.extend(row.cells.iter().map(|(name, _)| name));
+            used_columns.extend(row.cells.iter().map(|(name, _)| name));
             let skipped_cells = std::mem::take(&mut row.skipped);
             let parsed = K::parse_row(row, scope);
             let is_row_skipped = parsed.as_ref().is_ok_and(Vec::is_empty);
@@ -152,7 +152,7 @@ impl<'c> Plan<'c> {
 
         plan.check_batch::<K>(server, &batch, &mut waiting)?;
         plan.report_skipped_columns(skipped);
-        plan.warn_of_absent_fields(columns);
+        plan.warn_of_absent_fields(columns, used_columns);
         if let Some(line) = plan.debts.first_repeated_line {
             let warning = "`debt` is repeated in a customer's rows, and counts once per customer";
             plan.warnings.add(line, warning);
@@ -182,9 +182,9 @@ impl<'c> Plan<'c> {
 
     /// Warns if no row has a field that `--column` names. JSON lines have no header that would
     /// reveal a typo. The field may be optional, so this is not an error.
-    fn warn_of_absent_fields(&mut self, columns: &Columns) {
+    fn warn_of_absent_fields(&mut self, columns: &Columns, used_columns: &BTreeSet<&str>) {
         for ColumnMapping { column, in_file } in &columns.mappings {
-            if !self.columns.is_empty() && !self.columns.contains(column.as_str()) {
+            if !used_columns.is_empty() && !used_columns.contains(column.as_str()) {
                 let warning = format!("no row has the field `{in_file}`, which --column refers to");
                 self.warnings.add(1, warning);
             }

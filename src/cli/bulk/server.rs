@@ -2,13 +2,12 @@
 
 use std::io;
 
-use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use crate::admin::bodies::{BATCH_BYTES_MAX, BatchGrowth, BatchReport};
-use crate::cli::http::retrying::RetryingClient;
-use crate::cli::http::{AdminClient, AdminError};
+
+use super::Feedback;
 
 /// The maximum number of rows in a batch or page.
 const ROWS_MAX: usize = 5_000;
@@ -33,10 +32,17 @@ pub(in crate::cli) enum ServerError {
     UnknownApi { api: String, help: String },
 }
 
+/// Posts JSON to a path of the admin API, or sends a GET request if there is no JSON. Returns the
+/// response's body.
+type Transport<'n> = dyn FnMut(&str, Option<&str>) -> Result<String, ServerError> + 'n;
+
 pub(in crate::cli) struct BatchClient<'n> {
-    node: &'n AdminClient,
-    client: RetryingClient<'n>,
-    path: &'static str,
+    pub(in crate::cli) transport: Box<Transport<'n>>,
+    /// The server's address, for error messages.
+    pub(in crate::cli) admin: String,
+    /// The [`RecordKind::PATH`](super::RecordKind::PATH) of the records.
+    pub(in crate::cli) path: &'static str,
+    pub(in crate::cli) feedback: Feedback,
 }
 
 /// The rows of one request, each as JSON.
@@ -72,12 +78,7 @@ impl Batch {
     }
 }
 
-impl<'n> BatchClient<'n> {
-    pub(super) fn new(node: &'n AdminClient, path: &'static str) -> Result<Self, ServerError> {
-        let client = RetryingClient::new(node).map_err(|error| classify_error(node, error))?;
-        Ok(Self { node, client, path })
-    }
-
+impl BatchClient<'_> {
     pub(super) fn dry_run(&mut self, batch: &Batch) -> Result<BatchReport, ServerError> {
         self.send(batch, r#""dry_run":true"#)
     }
@@ -102,12 +103,22 @@ impl<'n> BatchClient<'n> {
     /// Posts `batch`. `fields` holds the other members of the request object, as JSON.
     fn send(&mut self, batch: &Batch, fields: &str) -> Result<BatchReport, ServerError> {
         let body = format!(r#"{{{fields},"rows":[{}]}}"#, batch.rows.join(","));
-        let report = self.client.request(&format!("{}/batch", self.path), Some(&body));
-        let report: BatchReport = report.map_err(|error| classify_error(self.node, error))?;
+        let report: BatchReport = self.request(&format!("{}/batch", self.path), Some(&body))?;
         if report.rows.len() != batch.rows.len() {
-            return Err(ServerError::RowCountMismatch { admin: self.node.admin.to_string() });
+            return Err(ServerError::RowCountMismatch { admin: self.admin.clone() });
         }
         Ok(report)
+    }
+
+    fn request<T: DeserializeOwned>(
+        &mut self,
+        path: &str,
+        json: Option<&str>,
+    ) -> Result<T, ServerError> {
+        serde_json::from_str(&(self.transport)(path, json)?).map_err(|error| {
+            let reason = format!("cannot read the response: {error}");
+            ServerError::Refused { admin: self.admin.clone(), reason }
+        })
     }
 
     /// Calls `visit` for each page. `visit` returns the cursor of the next page, or `None` to stop.
@@ -126,38 +137,10 @@ impl<'n> BatchClient<'n> {
                     path += &format!("&{name}={value}");
                 }
             }
-            let page = self
-                .client
-                .request(&path, None)
-                .map_err(|error| classify_error(self.node, error))?;
-            after = visit(page);
+            after = visit(self.request(&path, None)?);
             if after.is_none() {
                 return Ok(());
             }
         }
     }
-}
-
-fn classify_error(node: &AdminClient, error: AdminError) -> ServerError {
-    let admin = node.admin.to_string();
-    match error {
-        AdminError::Unreachable(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            ServerError::NotRunning { admin }
-        }
-        AdminError::Unreachable(error) => ServerError::Unreachable { admin, error },
-        AdminError::Refused(message) if message.starts_with("there is no path") => {
-            ServerError::NoRoute { admin }
-        }
-        AdminError::Refused(message) => ServerError::Refused { admin, reason: message },
-    }
-}
-
-/// Returns a progress bar that is shown only on a terminal, and cleared when dropped.
-pub(in crate::cli) fn progress_bar(message: &'static str, length: usize) -> ProgressBar {
-    let style = ProgressStyle::with_template("{bar:40} {percent}% · {msg}");
-    let style = style.unwrap_or(ProgressStyle::default_bar());
-    let bar = ProgressBar::new(length as u64).with_style(style).with_message(message);
-    let bar = bar.with_finish(ProgressFinish::AndClear);
-    bar.tick();
-    bar
 }

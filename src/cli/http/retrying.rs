@@ -4,10 +4,9 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use serde::de::DeserializeOwned;
 use ureq::http::StatusCode;
 
-use super::{AdminClient, AdminError, Response, parse, read_body};
+use super::{AdminClient, AdminError, Response, read_body};
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -32,11 +31,11 @@ impl<'n> RetryingClient<'n> {
 
     /// Posts `json`, or sends a GET request if it is `None`. Retries if the connection fails or the
     /// cluster has no leader, so the request must be idempotent.
-    pub(in crate::cli) fn request<T: DeserializeOwned>(
+    pub(in crate::cli) fn request(
         &mut self,
         path: &str,
         json: Option<&str>,
-    ) -> Result<T, AdminError> {
+    ) -> Result<String, AdminError> {
         let mut pauses = BACKOFF_MILLIS.into_iter();
         loop {
             let response = self.send_once(path, json);
@@ -49,7 +48,7 @@ impl<'n> RetryingClient<'n> {
                 Some(pause) => sleep(Duration::from_millis(pause)),
                 None => {
                     self.has_responded = true;
-                    return Ok(parse(answer?)?.0);
+                    return answer;
                 }
             }
         }

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 
-use crate::cli::text::pluralize;
 use crate::engine::cold_sort::ColdSort;
 
 use super::error::Error;
@@ -50,6 +49,8 @@ pub(super) struct Copier {
     pub(super) target: Target,
     pub(super) tally: KeyTally,
     pub(super) bar: ProgressBar,
+    /// Formats the number of copied keys for `bar`.
+    pub(super) bar_message: fn(u64) -> String,
 }
 
 /// A key that has been selected for copying.
@@ -150,7 +151,7 @@ impl Copier {
                 return Err(error);
             }
 
-            self.bar.set_message(pluralize(self.tally.copied, "key"));
+            self.bar.set_message((self.bar_message)(self.tally.copied));
             if cursor == b"0" {
                 return Ok(());
             }

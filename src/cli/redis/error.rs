@@ -11,8 +11,6 @@ pub(super) enum Error {
     /// A flag, or the file that it names, is invalid.
     #[error("{0}")]
     Flag(String),
-    #[error(transparent)]
-    Credentials(#[from] crate::cli::connection::CredentialsError),
     #[error("cannot connect to {server}: {cause}")]
     Connect { server: Endpoint, cause: io::Error },
     #[error("{server}: {cause}")]

@@ -145,8 +145,8 @@ impl Import {
         let mut dialer = Dialer::new(&address, self.source_tls(&address)?, password);
         let server = source::open(&address, &mut dialer)?;
 
-        let tls = self.tls.config()?;
-        let token = self.token.read()?;
+        let tls = self.tls.config().map_err(|error| Error::Flag(error.to_string()))?;
+        let token = self.token.read().map_err(|error| Error::Flag(error.to_string()))?;
         let target = Target::connect(&to, tls, token.as_deref())?;
 
         let options = CopyOptions {
@@ -156,7 +156,9 @@ impl Import {
             keeps_existing: self.keep_existing,
         };
         let bar = self.progress_bar();
-        Ok((Copier { options, dialer, target, tally: KeyTally::default(), bar }, server))
+        let bar_message = |keys| pluralize(keys, "key");
+        let tally = KeyTally::default();
+        Ok((Copier { options, dialer, target, tally, bar, bar_message }, server))
     }
 
     fn mode(&self) -> CopyMode {

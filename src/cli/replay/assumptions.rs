@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::cli::text::pluralize;
+use crate::admin::humanize::pluralize;
 use crate::engine::quota::Kind;
 use crate::policy::Limit;
 

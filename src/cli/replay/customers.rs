@@ -3,18 +3,17 @@
 use std::path::Path;
 
 use crate::cli::bulk;
-use crate::cli::policy::{PolicyError, load_with_files};
 use crate::engine::key::Seed;
 use crate::engine::time::UtcTime;
 use crate::node;
-use crate::policy::{Context, Identities, OverrideIndex, OverrideRecords, Policy};
+use crate::policy::{Context, Identities, OverrideIndex, OverrideRecords, Policy, Source};
 
 use super::{Replay, ReplayError};
 
 /// The records from `--backup`. Without a backup, there are no records and the seed is random.
 pub(super) struct BackupRecords {
     /// Records are stored by hashed key, so policies must be compiled with this seed.
-    pub(super) seed: Seed,
+    seed: Seed,
     identities: Identities,
     overrides: OverrideRecords,
 }
@@ -43,9 +42,14 @@ impl BackupRecords {
         Ok(Self { seed, identities, overrides })
     }
 
-    pub(super) fn load_policy(&self, path: &Path) -> Result<Policy, PolicyError> {
-        let (policy, _) = load_with_files(path, &self.seed)?;
-        Ok(policy)
+    pub(super) fn load_policy(&self, path: &Path) -> Result<Policy, ReplayError> {
+        let files = node::read_policy(path)
+            .map_err(|error| ReplayError::UnreadablePolicy(path.display().to_string(), error))?;
+        self.compile(&Vec::from_iter(files.iter().map(|(name, text)| Source { name, text })))
+    }
+
+    pub(super) fn compile(&self, sources: &[Source<'_>]) -> Result<Policy, ReplayError> {
+        Policy::compile(sources, &self.seed).map_err(ReplayError::InvalidPolicy)
     }
 
     /// Applies `--identities` and `--overrides` on top of the backup's records, and compiles the
@@ -59,12 +63,13 @@ impl BackupRecords {
         let mut identities = self.identities.clone();
         let mut overrides = self.overrides.clone();
         let mut foreign_keys = 0;
+        let warn = arguments.feedback.warn;
 
         if let Some(path) = &arguments.identities {
-            foreign_keys += bulk::read_identities(path, policy, api, &mut identities)?;
+            foreign_keys += bulk::read_identities(path, policy, api, &mut identities, warn)?;
         }
         if let Some(path) = &arguments.overrides {
-            foreign_keys += bulk::read_overrides(path, policy, &mut overrides)?;
+            foreign_keys += bulk::read_overrides(path, policy, &mut overrides, warn)?;
         }
 
         Ok(Customers {

@@ -5,7 +5,7 @@ use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
 use crate::access_log::Entry;
-use crate::cli::bulk::{progress_bar, write_cell};
+use crate::cli::bulk::write_cell;
 use crate::engine::time::UtcTime;
 use crate::policy::format_time;
 
@@ -32,7 +32,7 @@ pub(super) fn replay(
     decision_writer: Option<&Path>,
 ) -> Result<DecisionDiff, ReplayError> {
     let mut decision_writer = decision_writer.map(DecisionWriter::create).transpose()?;
-    let bar = progress_bar("deciding", log.stats.requests as usize);
+    let bar = (log.feedback.progress_bar)("deciding", log.stats.requests as usize);
     let mut entries = log.sorted.entries()?;
     let mut start_estimator = StartEstimator::new(log)?;
 

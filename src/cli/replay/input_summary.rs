@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value, json};
 
 use crate::access_log::{DetectedFormat, Entry, FileStats};
-use crate::cli::text::printable;
 use crate::engine::cold_sort::ColdSort;
 use crate::engine::time::UtcTime;
-use crate::policy::{Handle, REQUESTS, format_time};
+use crate::policy::{Handle, REQUESTS, format_time, printable};
 
 use super::humanize::pluralize;
 use super::log::Log;

@@ -8,21 +8,20 @@ use std::path::PathBuf;
 use crate::access_log::{
     BASE_VALUES, BUILT_IN_FIELDS, Options, ReadError, ReadStats, Reader, WantedValue,
 };
-use crate::cli::bulk::{STDIO_PATH, progress_bar};
-use crate::cli::text::printable;
-use crate::cli::warn;
-use crate::policy::{Handle, Origin, TrustedProxies};
+use crate::cli::bulk::{Feedback, STDIO_PATH};
+use crate::policy::{Handle, Origin, TrustedProxies, printable};
 
 use super::log::Log;
 use super::{Replay, ReplayError, input_summary, unreadable, warnings};
 
-/// Reads and sorts all requests, and prints the detected formats to stderr. Fails if there is no
-/// readable request.
+/// Reads and sorts all requests, and reports the detected formats. Fails if there is no readable
+/// request.
 pub(super) fn read(
     arguments: &Replay,
     paths: &[PathBuf],
     apis: &[&Handle],
 ) -> Result<Log, ReplayError> {
+    let feedback @ Feedback { warn, progress_bar } = arguments.feedback;
     let options = options(arguments, apis)?;
     let bytes: u64 = paths.iter().filter_map(|path| Some(path.metadata().ok()?.len())).sum();
     let bar = progress_bar("reading", bytes as usize);
@@ -62,7 +61,8 @@ pub(super) fn read(
 
     let has_trusted_proxies = !arguments.trusted.is_empty();
     let Options { wanted: extracted_fields, headers, .. } = options;
-    let log = Log { files, extracted_fields, headers, sorted, stats, has_trusted_proxies };
+    let log =
+        Log { files, extracted_fields, headers, sorted, stats, has_trusted_proxies, feedback };
     for line in input_summary::formats(&log) {
         warn(&line);
     }
@@ -94,7 +94,7 @@ fn options(arguments: &Replay, apis: &[&Handle]) -> Result<Options, ReplayError>
 
 /// Returns the field that `--field` maps `name` to. The last mapping wins.
 fn custom_field_name<'a>(arguments: &'a Replay, name: &str) -> Option<&'a str> {
-    arguments.field.iter().rfind(|field| field.name == name).map(|field| &*field.value)
+    arguments.field.iter().rfind(|(known, _)| known == name).map(|(_, field)| &**field)
 }
 
 /// Lists the values to extract: `BASE_VALUES`, then the other attributes, then the meters. A meter
@@ -126,11 +126,10 @@ fn wanted_values(arguments: &Replay, apis: &[&Handle]) -> Vec<WantedValue> {
 fn check_field_names(arguments: &Replay, wanted: &[WantedValue]) -> Result<(), ReplayError> {
     let known: BTreeSet<&str> =
         wanted.iter().map(|value| &*value.name).chain(BUILT_IN_FIELDS).collect();
-    match arguments.field.iter().find(|field| !known.contains(&*field.name)) {
-        Some(unknown) => Err(ReplayError::Field {
-            name: unknown.name.clone(),
-            known: Vec::from_iter(known).join(", "),
-        }),
+    match arguments.field.iter().find(|(name, _)| !known.contains(&**name)) {
+        Some((name, _)) => {
+            Err(ReplayError::Field { name: name.clone(), known: Vec::from_iter(known).join(", ") })
+        }
         None => Ok(()),
     }
 }

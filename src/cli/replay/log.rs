@@ -1,6 +1,7 @@
 //! The parsed logs, and access to the fields of one logged request.
 
 use crate::access_log::{Entry, ReadStats, SortedEntries, WantedValue};
+use crate::cli::bulk::Feedback;
 
 /// The name that stands for a request's duration in lists of attribute names.
 pub(super) const DURATION: &str = "duration";
@@ -22,6 +23,7 @@ pub(super) struct Log {
     pub(super) sorted: SortedEntries,
     pub(super) stats: ReadStats,
     pub(super) has_trusted_proxies: bool,
+    pub(super) feedback: Feedback,
 }
 
 pub(super) struct LoggedRequest<'l> {

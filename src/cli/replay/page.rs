@@ -4,8 +4,8 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use crate::admin::humanize::{duration, thousands};
 use crate::admin::{Bar, STYLE, bar_chart, render_message, stat_tile};
-use crate::cli::text::printable;
 use crate::engine::time::SECOND;
+use crate::policy::printable;
 
 use super::humanize::{percentage, pluralize};
 use super::peaks::{PeakRange, Suggestion};

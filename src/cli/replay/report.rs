@@ -21,7 +21,7 @@ use super::{advice, assumptions, warnings};
 
 /// The result of a replay. Its serialized form is the output of `--json`.
 #[derive(Serialize)]
-pub(super) struct Report {
+pub(in crate::cli) struct Report {
     pub(super) requests: u64,
     pub(super) allowed: u64,
     pub(super) denied: u64,

@@ -4,7 +4,7 @@
 //! A *probe policy* with one bucket for each candidate rate is replayed to find the burst that each
 //! rate needs. The result uses the lowest rate whose burst refills quickly enough.
 
-use crate::cli::text::pluralize;
+use crate::admin::humanize::pluralize;
 use crate::engine::time::UtcTime;
 use crate::policy::format_time;
 

@@ -1,7 +1,7 @@
 //! Renders a report as text. The HTML page reuses the tables and caveats.
 
-use crate::admin::humanize::thousands;
-use crate::cli::text::{or_dash, printable, table};
+use crate::admin::humanize::{or_dash, table, thousands};
+use crate::policy::printable;
 
 use super::advice::indented;
 use super::humanize::{percentage, pluralize};
