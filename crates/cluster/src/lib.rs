@@ -44,6 +44,40 @@
 //! (`share_holder`). With `--redis-reply early`, the leader responds to its own Redis clients
 //! before step 3 (`early`).
 //!
+//! # The Raft thread
+//!
+//! The Raft thread sends heartbeats, so it must never block for long:
+//!
+//! - It writes small batches inline only while the disk is fast. If a write takes 5 to 10 ms, a
+//!   standby thread takes over the event loop. After two stalls within 2 s, the log's writer thread
+//!   does the writing, and both followers get each entry immediately, so commits do not need the
+//!   leader's disk.
+//! - It applies at most 64 KiB plus one command batch at a time.
+//! - It avoids locks that workers often hold. The main thread sends local fallback corrections, and
+//!   another thread flushes any share journal that stays locked.
+//!
+//! # The path of a log entry
+//!
+//! Each box is a task, and `*` marks openraft's. All but the worker and its relay run on the Raft
+//! thread.
+//!
+//! ```text
+//! leader    [worker] ─mutex, Notify─> [batcher] ─mpsc─> [core*] ─> log: write, fdatasync ─watch─> [forwarder*] ─mpsc─> [core*]
+//!            recv                                          │ watch
+//!                                                          v
+//!                                      [replication*, one for each follower] send
+//!                                                          │ TCP
+//! follower                                   recv [server] ─mpsc─> [core*] ─> log: write, fdatasync
+//!                                            send [server] <─oneshot─ [core*] <─mpsc─ [forwarder*] <─watch─┘
+//!                                                          │ TCP
+//! leader                               recv [replication*] ─mpsc─> [core*] ─mpsc─> [state machine*] ─oneshot─> [batcher]
+//!            send [worker] <─ [relay] <─oneshot for each caller────────────────────────┘
+//! ```
+//!
+//! A follower learns of the commit with the next entry, and then applies it in the same way.
+//! Threads sleep in `epoll_wait`, and wake each other through an eventfd. Each entry updates three
+//! timers: the batch delay, the delay for a follower outside the quorum, and the append timeout.
+//!
 //! # Failures
 //!
 //! **If the leader fails**, the origin does not know whether its proposal is in the log. It finds

@@ -21,6 +21,39 @@
 //!
 //! The documentation of an error may start with who must act on it: `Caller:`, `Operator:`, or
 //! `Us:` for Tollkeeper's developers.
+//!
+//! # Locks
+//!
+//! All threads share one [`Service`]:
+//!
+//! | data | synchronization | who waits |
+//! | --- | --- | --- |
+//! | counter table | atomic words with a lock bit | One narrow counter, such as a bucket, takes one compare-and-swap. Sliding windows, permits and multi-counter checks may lock briefly; see [`tollkeeper_engine::table`] |
+//! | current policy | atomic pointer swap | nobody |
+//! | clock | mutex, cached per thread | a thread refreshing its cache: about once a second, and after each log entry |
+//! | sessions | 64 shard mutexes | numbered requests whose sessions are in the same shard. A command batch keeps the lock for consecutive checks of one session |
+//! | free-form idempotency keys | mutex | requests with such a key |
+//! | reservations | mutex | each reservation step. Running sums avoid scans under the lock |
+//! | Redis store, evaluator | mutex each | Redis commands and scripts, except `CL.THROTTLE`. Slow ones have a dedicated thread. With early replies, workers use the leader's evaluator, and the Raft thread only try-locks it. Cleared keys are freed 1,000 at a time |
+//! | operator changes, their write queue, audit log | mutex each | changes to overrides, identities, principals and counters |
+//! | share holder registry | mutex | applying commands on limits with `answer = "memory"` |
+//! | units admitted from shares | atomic cells; a journal mutex per thread | a worker, while a flush drains its journal |
+//! | credits, holds | 1,024 page mutexes each for customers and balances; one mutex for the grant indexes | payments on the same page |
+//! | usage totals | 1,024 page mutexes | charges on limits with `keep`. While a snapshot shares a page, a write copies one customer |
+//! | local fallback counters | mutex | requests decided locally |
+//! | parking slots | mutex | checks on limits with `delay`, if the node may park responses |
+//! | proposals | mutex | every batch that goes through the log |
+//! | metrics | single-writer atomic cells | nobody |
+//! | policy coverage, samples of the busiest keys | mutex; one per worker | no check: sampled checks only try-lock |
+//! | denial log, webhook events | bounded queues | nobody |
+//!
+//! The lock order is the caller's locks, then those that `State` takes: share holders, sessions,
+//! reservations, credits, customers, the store, wall-time steps, totals.
+//!
+//! Each worker also has two mutexes of its own. HTTP, Envoy and Redis workers lock their
+//! [`SharedDecider`] several times per batch, without contention. A batch with offenders or denials
+//! locks the worker's mailbox twice, to take and return a tally; only the collector competes for
+//! it.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 // Fuzz builds include the unit tests' helpers, but use only some of them.
