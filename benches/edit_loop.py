@@ -23,7 +23,7 @@ EDITS = [
     ("frontends", "http/check_request.rs", "check_request::"),
     ("cluster", "proposals.rs", "proposals::"),
     ("policy", "text/quota.rs", "text::quota::"),
-    ("engine", "kinds/bucket.rs", "laws::table_equals_model_bucket"),
+    ("engine", "kinds/bucket.rs", "properties::table_equals_model_bucket"),
 ]
 
 
