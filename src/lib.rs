@@ -8,6 +8,7 @@
 
 pub use tollkeeper_access_log as access_log;
 pub use tollkeeper_admin as admin;
+pub use tollkeeper_bulk as bulk;
 pub use tollkeeper_cluster as cluster;
 pub use tollkeeper_disk as disk;
 pub use tollkeeper_engine as engine;
@@ -18,6 +19,8 @@ pub use tollkeeper_node::{self as node, config};
 pub use tollkeeper_platform::{build, clock, metrics, tls};
 pub use tollkeeper_policy as policy;
 pub use tollkeeper_redis as redis;
+pub use tollkeeper_redis_import as redis_import;
+pub use tollkeeper_replay as replay;
 pub use tollkeeper_service as service;
 
 /// The entry points of the fuzz targets in `fuzz/`.

@@ -7,8 +7,8 @@ mod cli;
 use std::process::ExitCode;
 
 use tollkeeper::{
-    access_log, admin, build, clock, config, disk, engine, frontends, import, load, node, policy,
-    tls,
+    access_log, admin, build, bulk, clock, config, disk, engine, frontends, import, load, node,
+    policy, redis_import, replay, tls,
 };
 
 #[global_allocator]

@@ -21,11 +21,12 @@ use std::{fs, path::Path};
 const LAYERS: &[&str] = &[
     "engine protocol",
     "policy platform",
-    "redis disk load access-log import",
+    "redis disk load access-log import redis-import",
     "service cluster",
     "frontends",
     "admin",
-    "node",
+    "node bulk",
+    "replay",
     ".",
     "sim testkit",
 ];
@@ -59,7 +60,7 @@ const IMPORT_RULES: &[(&str, &str)] = &[
     (
         "src/cli",
         "cli node admin frontends::effects frontends::http load access_log import disk policy engine \
-         build clock config tls",
+         build clock config tls bulk replay redis_import",
     ),
     // The codec does not know the client.
     (
@@ -91,6 +92,9 @@ const WITHOUT_CIRCLES: &[&str] = &[
     "frontends",
     "admin",
     "node",
+    "bulk",
+    "replay",
+    "redis_import",
     "cli",
 ];
 
@@ -117,6 +121,7 @@ const WORDS: &[(&str, &str, &str, &str)] = &[
         // timers needs an origin, and never exposes the time. The `date` header converts a time
         // that it is given.
         "crates/platform/src/clock/os.rs src/cli crates/load protocol/src/client crates/testkit \
+         crates/redis-import/src/read.rs \
          crates/cluster/src/types.rs crates/cluster/src/timing/tick.rs crates/cluster/src/runtime.rs \
          crates/platform/src/clock/ticks.rs crates/frontends/src/http/date.rs",
         "take the time as an argument; callers get it from `clock::LocalClock`",

@@ -10,9 +10,10 @@ use serde_json::{Value, json};
 use crate::admin::bodies::{
     BalancesDeleted, CreditBreakdown, CreditList, CreditReceipt, CreditStatement,
 };
+use crate::bulk::Grants;
 use crate::policy::HASH;
 
-use super::bulk::{ExportArgs, Grants, ImportArgs};
+use super::bulk::{ExportArgs, ImportArgs};
 use super::explain::attributes_to_json;
 use super::http::{AdminClient, EXIT_NOT_FOUND};
 use super::overrides::format_key;

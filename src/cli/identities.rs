@@ -13,10 +13,11 @@ use crate::admin::bodies::{
     ACCOUNT_ATTRIBUTES, AccountReport, BatchReport, IdentityList, IdentityRequest, IdentityRow,
     PutResponse, RemoveResponse,
 };
+use crate::bulk::Identities;
 use crate::policy::ACCOUNT;
 
 use super::argument_error::ArgumentError;
-use super::bulk::{ExportArgs, Identities, ImportArgs};
+use super::bulk::{ExportArgs, ImportArgs};
 use super::confirmation::warn_if_unconfirmed;
 use super::fail;
 use super::http::{AdminClient, EXIT_NOT_FOUND};

@@ -9,9 +9,10 @@ use crate::admin::bodies::{
     Confirmation, OverrideList, OverrideReport, OverrideSelector, RemoveResponse, SetOverride,
     SetOverrideResponse,
 };
+use crate::bulk::Overrides;
 
 use super::argument_error::ArgumentError;
-use super::bulk::{ExportArgs, ImportArgs, Overrides};
+use super::bulk::{ExportArgs, ImportArgs};
 use super::confirmation::warn_if_unconfirmed;
 use super::http::{AdminClient, AdminResult, EXIT_NOT_FOUND};
 use super::legacy::LegacyArgs;

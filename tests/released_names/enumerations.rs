@@ -56,9 +56,9 @@ const TABLES: &[(&str, &str, &str)] = &[
     ("log inspect outcome", "node", "waited ignored"),
     ("log inspect decision", "node", "allow deny"),
     ("totals column", "", "units meter"),
-    ("grants column", "", "amount refunded"),
-    ("identities column", "", "hash key_tier"),
-    ("overrides column", "", "quota layer"),
+    ("grants column", "bulk", "amount refunded"),
+    ("identities column", "bulk", "hash key_tier"),
+    ("overrides column", "bulk", "quota layer"),
     ("denial source", "service", "shadow rule"),
     ("permission", "policy", "inline permits"),
 ];
@@ -226,8 +226,9 @@ fn http_error_codes(lists: Vec<&[Token]>) -> Names {
 /// Returns the upper-case first words of the messages in the server's Redis modules, which are
 /// those with `redis` in their path.
 fn redis_error_prefixes(modules: &[Module]) -> Names {
+    let clients = ["tollkeeper", "tollkeeper_redis_import"];
     let is_redis =
-        |module: &&Module| module.path.contains("redis") && module.crate_name() != "tollkeeper";
+        |module: &&Module| module.path.contains("redis") && !clients.contains(&module.crate_name());
     let tokens = token_lists(modules.iter().filter(is_redis)).into_iter().flatten();
     let words = tokens.filter_map(|token| match token.kind {
         Kind::Text(text) | Kind::Bytes(text) => text.trim_start_matches('-').split_once(' '),

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use serde_json::{Map, Value};
 
-use crate::cli::bulk::write_cell;
+use crate::bulk::write_cell;
 use crate::cli::{print_lines, text};
 
 use super::ListArgs;

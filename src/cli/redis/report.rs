@@ -6,9 +6,7 @@
 use serde_json::json;
 
 use crate::cli::text::pluralize;
-
-use super::copy::CopyMode;
-use super::tally::KeyTally;
+use crate::redis_import::{CopyMode, KeyTally};
 
 /// Returns the counts, as in `copied 7 keys · 2 kept`, and a line for each failed key.
 pub(super) fn text(tally: &KeyTally, mode: CopyMode) -> String {

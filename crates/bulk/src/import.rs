@@ -1,0 +1,323 @@
+//! Validates a file, and applies its changes in batches.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, IsTerminal, Read};
+use std::path::Path;
+
+use indicatif::ProgressBar;
+use tollkeeper_admin::bodies::BatchGrowth;
+use tollkeeper_admin::humanize::pluralize;
+
+use crate::STDIO_PATH;
+use crate::columns::{ColumnMapping, ColumnMappingError, Columns};
+use crate::encoding::{DecodedText, decode};
+use crate::plan::Plan;
+use crate::problems::Problems;
+use crate::record_kind::{RecordError, RecordKind, Removals, Scope, Surplus, SurplusError};
+use crate::rows::Rows;
+use crate::server::{Batch, BatchClient, ServerError};
+
+/// The whole file is held in memory, so that both passes see the same contents.
+const FILE_BYTES_MAX: u64 = 1 << 30;
+
+/// By default, `--replace` may remove this many records even if that exceeds a tenth, but no more
+/// than half.
+const REMOVALS_ALWAYS_ALLOWED: usize = 10;
+
+#[derive(Debug, thiserror::Error)]
+pub enum ImportError {
+    #[error("cannot read {file}: {error}")]
+    Unreadable { file: String, error: io::Error },
+    #[error(transparent)]
+    ColumnMapping(#[from] ColumnMappingError),
+    #[error("{file} has {}", pluralize(*.errors, "error"))]
+    InvalidRows { file: String, errors: u64 },
+    #[error(transparent)]
+    Record(#[from] RecordError),
+    #[error(transparent)]
+    Surplus(#[from] SurplusError),
+    #[error(
+        "--replace would remove {removals} of {all} {what}, but at most {allowed} may be removed. \
+         If the file is complete, allow more with --max-removals"
+    )]
+    TooManyRemovals { removals: usize, all: usize, what: String, allowed: usize },
+    #[error("{0}")]
+    NoCapacity(String),
+    #[error(transparent)]
+    Server(#[from] ServerError),
+}
+
+/// The options of an import. The flags of `tollkeeper identity import` have the same names.
+pub struct Import<'a> {
+    /// The name of the file, for messages.
+    pub file: &'a str,
+    /// The default for the `who` column.
+    pub author: &'a str,
+    pub api: Option<&'a str>,
+    pub dry_run: bool,
+    pub replace: bool,
+    pub max_removals: Option<usize>,
+    pub ignore: &'a [String],
+    pub ignore_others: bool,
+    pub column: &'a [ColumnMapping],
+    pub skip_incomplete: bool,
+}
+
+/// How far an import got, which is reported even if the import fails.
+#[derive(Default)]
+pub struct ImportProgress {
+    pub plan: Plan,
+    pub surplus: Surplus,
+    /// Whether `plan` and `surplus` are complete.
+    pub is_planned: bool,
+    /// The number of changes, including removals, that the server has acknowledged.
+    pub applied: usize,
+    /// The number of changes that were sent but not acknowledged.
+    pub in_doubt: usize,
+    /// All rows up to and including this line have been applied.
+    pub applied_to_line: Option<u64>,
+    /// The nodes that did not confirm the latest batch. The others have applied all batches.
+    pub unconfirmed: Vec<u64>,
+}
+
+/// Reads and decodes a file or standard input. `name` is used in warnings.
+pub fn read_text(path: &Path, name: &str, warn: fn(&str)) -> io::Result<String> {
+    let source: Box<dyn Read> = if path.as_os_str() != STDIO_PATH {
+        Box::new(File::open(path)?)
+    } else {
+        if io::stdin().is_terminal() {
+            warn("reading standard input; end it with Ctrl-D");
+        }
+        Box::new(io::stdin())
+    };
+
+    let mut bytes = Vec::new();
+    if source.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+        return Err(io::Error::other(format!("the input is larger than {FILE_BYTES_MAX} bytes")));
+    }
+
+    let DecodedText { text, first_non_utf8_line } = decode(bytes).map_err(io::Error::other)?;
+    if let Some(line) = first_non_utf8_line {
+        warn(&format!("{name}:{line}: not UTF-8, so the file is read as Windows-1252"));
+    }
+    Ok(text)
+}
+
+impl Import<'_> {
+    /// Imports `text`, the contents of the file. Updates `progress` even if the import fails.
+    pub fn run<K: RecordKind>(
+        &self,
+        text: &str,
+        server: &mut BatchClient<'_>,
+        progress: &mut ImportProgress,
+    ) -> Result<(), ImportError> {
+        let scope = Scope::fetch(server, self.api, self.author)?;
+        let scope = Scope { skips_incomplete: self.skip_incomplete, ..scope };
+
+        let names = scope.attribute_names().into_iter();
+        let attributes =
+            names.filter(|name| !K::COLUMNS.contains(&name.as_str())).cloned().collect();
+        let is_opt_in = |name: &&str| self.ignore_others && !scope.has_attribute(name);
+        let columns = Columns {
+            fixed: K::COLUMNS,
+            exported: K::EXPORTED,
+            opt_in: K::AMBIGUOUS.iter().copied().filter(is_opt_in).collect(),
+            attributes,
+            ignored: self.ignore.to_vec(),
+            ignores_others: self.ignore_others,
+            mappings: self.column.to_vec(),
+        };
+
+        columns.validate_mappings()?;
+        self.import::<K>(text, &columns, &scope, server, progress)
+    }
+
+    fn import<K: RecordKind>(
+        &self,
+        text: &str,
+        columns: &Columns,
+        scope: &Scope,
+        server: &mut BatchClient<'_>,
+        import: &mut ImportProgress,
+    ) -> Result<(), ImportError> {
+        let mut used_columns = BTreeSet::new();
+        import.plan = Plan::build::<K>(text, columns, &mut used_columns, scope, server)?;
+        let plan = &import.plan;
+        if plan.problems.count() > 0 {
+            return Err(ImportError::InvalidRows {
+                file: self.file.to_owned(),
+                errors: plan.problems.count(),
+            });
+        }
+
+        if plan.to_send.is_empty() {
+            // An empty export in JSON lines has no header, so assume all exported columns.
+            let header = Rows::header_columns(text, columns);
+            used_columns.extend(if header.is_empty() { K::EXPORTED } else { &header });
+            if plan.empty == 0 {
+                (server.feedback.warn)(&format!("{} has no rows", self.file));
+            }
+        }
+
+        if self.replace {
+            import.surplus =
+                K::find_surplus(server, scope, &used_columns, &|id| plan.contains(id))?;
+        }
+        import.is_planned = true;
+
+        let Surplus { records, tiers } = &import.surplus;
+        self.check_removals(records, &format!("{} records", K::NOUN), plan)?;
+        self.check_removals(tiers, "account tiers", plan)?;
+        let must_remove_first = must_remove_first(plan.growth(), &import.surplus, server)?;
+        if self.dry_run {
+            return Ok(());
+        }
+
+        let bar = (server.feedback.progress_bar)("importing", import.change_count());
+        if must_remove_first {
+            import.send_removals(server, &bar)?;
+        }
+        import.send_rows::<K>(Rows::new(text, columns), scope, server, &bar)?;
+        if must_remove_first { Ok(()) } else { import.send_removals(server, &bar) }
+    }
+
+    /// Rejects a `--replace` that removes too many records, so that an empty or truncated file
+    /// cannot wipe the server.
+    fn check_removals(
+        &self,
+        surplus: &Removals,
+        noun: &str,
+        plan: &Plan,
+    ) -> Result<(), ImportError> {
+        let removals = surplus.rows.len();
+        let all = surplus.compared;
+        let default_max = if plan.to_send.is_empty() {
+            0
+        } else {
+            (all / 10).max(REMOVALS_ALWAYS_ALLOWED.min(all.div_ceil(2)))
+        };
+
+        let allowed = self.max_removals.unwrap_or(default_max);
+        if removals > allowed {
+            return Err(ImportError::TooManyRemovals {
+                removals,
+                all,
+                what: noun.to_owned(),
+                allowed,
+            });
+        }
+        Ok(())
+    }
+}
+
+impl ImportProgress {
+    pub fn change_count(&self) -> usize {
+        let rows = self.plan.to_send.iter().filter(|is_sent| **is_sent).count();
+        rows + self.surplus.records.rows.len() + self.surplus.tiers.rows.len()
+    }
+
+    /// Parses the file a second time, and sends the records that the plan selected.
+    fn send_rows<K: RecordKind>(
+        &mut self,
+        mut rows: Rows<'_, '_>,
+        scope: &Scope,
+        server: &mut BatchClient<'_>,
+        bar: &ProgressBar,
+    ) -> Result<(), ImportError> {
+        let mut batch = Batch::default();
+        let mut index = 0;
+        let mut last_complete_line = None;
+
+        while let Some(row) = rows.next_row(&mut Problems::default()) {
+            let line = row.line;
+            for record in K::parse_row(row, scope)? {
+                if batch.is_full() {
+                    self.send(std::mem::take(&mut batch), server, bar)?;
+                    self.applied_to_line = last_complete_line;
+                }
+                if self.plan.to_send.get(index) == Some(&true) {
+                    batch.push(self.plan.debts.rewrite(index, record.json));
+                }
+                index += 1;
+            }
+            last_complete_line = Some(line);
+        }
+
+        self.send(batch, server, bar)?;
+        self.applied_to_line = last_complete_line;
+        Ok(())
+    }
+
+    fn send_removals(
+        &mut self,
+        server: &mut BatchClient<'_>,
+        bar: &ProgressBar,
+    ) -> Result<(), ImportError> {
+        let Surplus { records, tiers } = &mut self.surplus;
+        // Take the strings but keep the vectors, whose lengths are needed for the report.
+        let rows: Vec<_> =
+            records.rows.iter_mut().chain(&mut tiers.rows).map(std::mem::take).collect();
+        let mut rows = rows.into_iter();
+        while rows.len() > 0 {
+            self.send(Batch::fill(&mut rows), server, bar)?;
+        }
+        Ok(())
+    }
+
+    fn send(
+        &mut self,
+        batch: Batch,
+        server: &mut BatchClient<'_>,
+        bar: &ProgressBar,
+    ) -> Result<(), ImportError> {
+        self.in_doubt = batch.rows().len();
+        if self.in_doubt > 0 {
+            self.unconfirmed = server.apply(&batch)?.unconfirmed;
+        }
+        self.applied += std::mem::take(&mut self.in_doubt);
+        bar.set_position(self.applied as u64);
+        Ok(())
+    }
+}
+
+/// Returns whether the new records fit only after the removals, or an error if they do not fit at
+/// all.
+///
+/// Removals normally come last, so that a customer's new key works before the old key stops
+/// working.
+fn must_remove_first(
+    growth: BatchGrowth,
+    surplus: &Surplus,
+    server: &mut BatchClient<'_>,
+) -> Result<bool, ImportError> {
+    let Some(reason) = server.check_capacity(growth)? else { return Ok(false) };
+    if surplus.records.rows.is_empty() && surplus.tiers.rows.is_empty() {
+        return Err(ImportError::NoCapacity(reason));
+    }
+
+    match server.check_capacity(net_growth(growth, surplus))? {
+        Some(reason) => Err(ImportError::NoCapacity(reason)),
+        None => Ok(true),
+    }
+}
+
+/// Estimates the growth that remains after removing `surplus`, assuming that removed records are as
+/// large as new ones.
+fn net_growth(growth: BatchGrowth, surplus: &Surplus) -> BatchGrowth {
+    let removed_records = surplus.records.rows.len() as u32;
+    let removed_tiers = surplus.tiers.rows.len() as u32;
+    let net = BatchGrowth {
+        identities: growth.identities.saturating_sub(removed_records),
+        accounts: growth.accounts.saturating_sub(removed_tiers),
+        overrides: growth.overrides.saturating_sub(removed_records),
+        ..growth
+    };
+
+    let record_bytes = growth.bytes / record_count(growth).max(1);
+    BatchGrowth { bytes: record_bytes * record_count(net), ..net }
+}
+
+fn record_count(growth: BatchGrowth) -> u64 {
+    u64::from(growth.identities) + u64::from(growth.accounts) + u64::from(growth.overrides)
+}
