@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::bulk::export::{self, Format};
 use crate::bulk::{
     BatchClient, ColumnMapping, Feedback, Import, ImportError, ImportProgress, RecordKind,
-    STDIO_PATH, ServerError, read_text,
+    STDIO_PATH, ServerError, input_name, read_text,
 };
 
 use super::confirmation::warn_unconfirmed;
@@ -72,7 +72,7 @@ impl ImportArgs {
         author: &str,
         progress: &mut ImportProgress,
     ) -> Result<(), ImportError> {
-        let file = &self.input_name();
+        let file = &input_name(&self.path);
         let text = read_text(&self.path, file, warn)
             .map_err(|error| ImportError::Unreadable { file: file.clone(), error })?;
         let Self { dry_run, replace, max_removals, ignore_others, skip_incomplete, .. } = *self;
@@ -91,34 +91,24 @@ impl ImportArgs {
         import.run::<K>(&text, &mut connect::<K>(&self.node)?, progress)
     }
 
-    fn input_name(&self) -> String {
-        if self.path.as_os_str() == STDIO_PATH {
-            "standard input".to_owned()
-        } else {
-            self.path.display().to_string()
-        }
-    }
-
     fn report(&self, import: &ImportProgress, result: Result<(), ImportError>) -> ExitCode {
         let ImportProgress { plan, applied, in_doubt, applied_to_line, is_planned, .. } = import;
         let counts = counts(import);
+        let file = input_name(&self.path);
 
-        for line in plan.warnings.lines(&self.input_name()).iter() {
+        for line in plan.warnings.lines(&file).iter() {
             warn(&printable(line));
         }
         if let Some(line) = plan.first_expired_line {
             let all = pluralize(plan.expired as u64, "row");
-            warn(&format!(
-                "{}:{line}: `until` has passed; skipping {all} like this",
-                self.input_name()
-            ));
+            warn(&format!("{file}:{line}: `until` has passed; skipping {all} like this"));
         }
 
         warn_unconfirmed(&import.unconfirmed);
 
         if self.node.json {
             let mut report = json!({ "dry_run": self.dry_run });
-            for Count { json_name, number, .. } in counts {
+            for (json_name, _, number) in counts {
                 report[json_name] = is_planned.then_some(number).into();
             }
             report["applied"] = json!(applied);
@@ -133,7 +123,7 @@ impl ImportArgs {
             succeed(&report.to_string());
         } else if *is_planned && (result.is_ok() || self.dry_run) {
             let mut parts = Vec::new();
-            for (index, Count { label, number, .. }) in counts.into_iter().enumerate() {
+            for (index, (_, label, number)) in counts.into_iter().enumerate() {
                 if index < COUNTS_ALWAYS_SHOWN || number > 0 {
                     parts.push(format!("{number} {label}"));
                 }
@@ -143,7 +133,7 @@ impl ImportArgs {
         }
 
         let Err(error) = result else { return ExitCode::SUCCESS };
-        for line in plan.problems.lines(&self.input_name()) {
+        for line in plan.problems.lines(&file) {
             let _ = print_lines(&mut io::stderr().lock(), &printable(&line));
         }
         if applied + in_doubt == 0 {
@@ -160,35 +150,18 @@ impl ImportArgs {
     }
 }
 
-struct Count {
-    json_name: &'static str,
-    label: &'static str,
-    number: usize,
-}
-
-fn counts(import: &ImportProgress) -> [Count; 8] {
+/// Returns the JSON name, the label and the value of each count.
+fn counts(import: &ImportProgress) -> [(&'static str, &'static str, usize); 8] {
     let ImportProgress { plan, surplus, .. } = import;
     [
-        Count { json_name: "added", label: "added", number: plan.added },
-        Count { json_name: "changed", label: "changed", number: plan.changed },
-        Count { json_name: "removed", label: "removed", number: surplus.records.rows.len() },
-        Count { json_name: "unchanged", label: "unchanged", number: plan.unchanged },
-        Count {
-            json_name: "tiers_removed",
-            label: "left without a tier",
-            number: surplus.tiers.rows.len(),
-        },
-        Count { json_name: "repeated", label: "repeated in the file", number: plan.duplicates },
-        Count {
-            json_name: "ended",
-            label: "skipped because they have expired",
-            number: plan.expired,
-        },
-        Count {
-            json_name: "empty",
-            label: "skipped because they have nothing to record",
-            number: plan.empty,
-        },
+        ("added", "added", plan.added),
+        ("changed", "changed", plan.changed),
+        ("removed", "removed", surplus.records.rows.len()),
+        ("unchanged", "unchanged", plan.unchanged),
+        ("tiers_removed", "left without a tier", surplus.tiers.rows.len()),
+        ("repeated", "repeated in the file", plan.duplicates),
+        ("ended", "skipped because they have expired", plan.expired),
+        ("empty", "skipped because they have nothing to record", plan.empty),
     ]
 }
 

@@ -26,6 +26,7 @@ pub(crate) enum HeaderError {
 }
 
 /// The columns that an import accepts.
+#[derive(Default)]
 pub(crate) struct Columns {
     /// The built-in columns of the record kind.
     pub(crate) fixed: &'static [&'static str],

@@ -81,6 +81,12 @@ pub struct ImportProgress {
     pub unconfirmed: Vec<u64>,
 }
 
+/// Returns the name of a file or of standard input, for messages.
+pub fn input_name(path: &Path) -> String {
+    let is_stdin = path.as_os_str() == STDIO_PATH;
+    if is_stdin { "standard input".to_owned() } else { path.display().to_string() }
+}
+
 /// Reads and decodes a file or standard input. `name` is used in warnings.
 pub fn read_text(path: &Path, name: &str, warn: fn(&str)) -> io::Result<String> {
     let source: Box<dyn Read> = if path.as_os_str() != STDIO_PATH {
@@ -115,18 +121,13 @@ impl Import<'_> {
         let scope = Scope::fetch(server, self.api, self.author)?;
         let scope = Scope { skips_incomplete: self.skip_incomplete, ..scope };
 
-        let names = scope.attribute_names().into_iter();
-        let attributes =
-            names.filter(|name| !K::COLUMNS.contains(&name.as_str())).cloned().collect();
         let is_opt_in = |name: &&str| self.ignore_others && !scope.has_attribute(name);
         let columns = Columns {
-            fixed: K::COLUMNS,
-            exported: K::EXPORTED,
             opt_in: K::AMBIGUOUS.iter().copied().filter(is_opt_in).collect(),
-            attributes,
             ignored: self.ignore.to_vec(),
             ignores_others: self.ignore_others,
             mappings: self.column.to_vec(),
+            ..scope.columns::<K>()
         };
 
         columns.validate_mappings()?;

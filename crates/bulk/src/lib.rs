@@ -64,7 +64,7 @@ pub use cell::write as write_cell;
 pub use columns::ColumnMapping;
 pub use grants::Grants;
 pub use identities::Identities;
-pub use import::{Import, ImportError, ImportProgress, read_text};
+pub use import::{Import, ImportError, ImportProgress, input_name, read_text};
 pub use offline::{RecordsError, read_identities, read_overrides};
 pub use overrides::Overrides;
 pub use record_kind::RecordKind;

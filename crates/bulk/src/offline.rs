@@ -44,18 +44,8 @@ fn read_records<K: RecordKind, R: DeserializeOwned>(
     let text = read_text(path, &name, warn)
         .map_err(|error| RecordsError::Unreadable(name.clone(), error))?;
 
-    let attributes =
-        scope.attribute_names().into_iter().filter(|name| !K::COLUMNS.contains(&name.as_str()));
-    let columns = Columns {
-        fixed: K::COLUMNS,
-        exported: K::EXPORTED,
-        opt_in: Vec::new(),
-        attributes: attributes.cloned().collect(),
-        ignored: Vec::new(),
-        // A file of identities may be meant for another policy, which has more attributes.
-        ignores_others: scope.skips_incomplete,
-        mappings: Vec::new(),
-    };
+    // A file of identities may be meant for another policy, which has more attributes.
+    let columns = Columns { ignores_others: scope.skips_incomplete, ..scope.columns::<K>() };
 
     let mut rows = Rows::new(&text, &columns);
     let mut problems = Problems::default();

@@ -8,6 +8,7 @@ use serde_json::Value;
 use tollkeeper_admin::bodies::BatchReport;
 use tollkeeper_policy::did_you_mean;
 
+use crate::columns::Columns;
 use crate::dates::{DateError, DateOrder};
 use crate::rows::Row;
 use crate::server::{Batch, BatchClient, ServerError};
@@ -195,6 +196,13 @@ impl Scope {
             .filter(|(api, _)| is_selected(api))
             .flat_map(|(_, all)| all)
             .collect()
+    }
+
+    /// Returns the columns that a file of `K` has by default.
+    pub(crate) fn columns<K: RecordKind>(&self) -> Columns {
+        let names = self.attribute_names().into_iter().cloned();
+        let attributes = names.filter(|name| !K::COLUMNS.contains(&name.as_str())).collect();
+        Columns { fixed: K::COLUMNS, exported: K::EXPORTED, attributes, ..Columns::default() }
     }
 
     pub(crate) fn has_attribute(&self, name: &str) -> bool {

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use tollkeeper_access_log::{
     BASE_VALUES, BUILT_IN_FIELDS, Options, ReadError, ReadStats, Reader, WantedValue,
 };
-use tollkeeper_bulk::{Feedback, STDIO_PATH};
+use tollkeeper_bulk::{Feedback, STDIO_PATH, input_name};
 use tollkeeper_policy::{Handle, Origin, TrustedProxies, printable};
 
 use crate::log::Log;
@@ -33,7 +33,7 @@ pub(crate) fn read(
         if is_stdin && io::stdin().is_terminal() {
             warn("reading standard input; end it with Ctrl-D");
         }
-        let name = if is_stdin { "standard input".to_owned() } else { path.display().to_string() };
+        let name = input_name(path);
         files.push(name.clone());
 
         let result = if is_stdin {
