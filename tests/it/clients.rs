@@ -1,6 +1,8 @@
 //! Runs the shared scenarios in `clients/tests` for each language whose test applications are
 //! installed. The tests download nothing.
 
+mod java_example;
+
 use std::process::Command;
 
 use tollkeeper_testkit::{binary, lock_exclusive, report_skipped};

@@ -33,7 +33,7 @@ const UNRELEASED: &[&str] = &[];
 const NOT_REDIS_PREFIXES: [&str; 2] = ["JSON", "_VERSION"];
 
 /// Name tables in the source: the enumeration, its crate, and enough names to identify its table.
-/// The binary's crate is `""`. The alarm kind `emergency` is in no table, but tests/it/surface.rs
+/// The binary's crate is `""`. The alarm kind `emergency` is in no table, but tests/it/compatibility/surface.rs
 /// checks all alarm kinds as metric labels.
 const TABLES: &[(&str, &str, &str)] = &[
     ("cluster alarm kind", "cluster", "disk_low"),

@@ -3,7 +3,7 @@
 
 use tollkeeper_testkit::{Directory, http};
 
-use crate::frontends::serve_policy;
+use crate::frontends::http_and_redis::serve_policy;
 
 const POLICY: &str = r#"schema = 1
 [api.a]

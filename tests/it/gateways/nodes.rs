@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use tollkeeper_testkit::{Daemon, Fleet, reserve};
 
-use crate::tls::Certificates;
+use crate::security::tls::Certificates;
 
 const FORWARD_AUTH: [&str; 4] = ["--http-trusted", "127.0.0.1", "--http-headers", "team=X-Team"];
 

@@ -16,7 +16,7 @@ use super::nodes::plan;
 use super::odd::Post;
 use super::upstream::upstream;
 use super::{CADDY, ENVOY, Gateway, HAPROXY, NGINX, NGINX_LUA, NGINX_NJS, TRAEFIK};
-use crate::wires::{Wire, Wires};
+use crate::support::link_proxies::{Wire, Wires};
 
 const GATEWAYS: [Gateway; 8] =
     [ENVOY, ENVOY_AI, NGINX, NGINX_LUA, NGINX_NJS, HAPROXY, CADDY, TRAEFIK];

@@ -1,0 +1,11 @@
+//! Tests the command line.
+
+mod admin_addresses;
+mod bulk;
+mod client_commands;
+mod demo;
+mod example_command;
+mod init_and_test_mode;
+mod replay;
+mod top;
+mod usage_errors;

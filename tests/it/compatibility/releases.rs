@@ -1,0 +1,506 @@
+//! Tests that this build completely loads the data of every release.
+//!
+//! `tests/fixtures/releases` has each release's data directories and backups. The `scenario` and
+//! `format_*` modules define their contents, and `record` creates them.
+
+mod built_in;
+mod format_4;
+mod format_5;
+mod format_6;
+mod format_7;
+mod format_8;
+mod history;
+mod record;
+mod scenario;
+mod steps;
+
+use std::fs;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde_json::{Value, json};
+use tollkeeper_testkit::{
+    Daemon, Directory, Fleet, StartingDaemon, WAIT_TIMEOUT, binary, command, command_for,
+    eventually_within, lock_shared, report_skipped, run,
+};
+
+use crate::billing::webhooks;
+use crate::test_effort::tiered;
+
+use scenario::{ROUNDS, assert_counters, assert_round, policy};
+
+const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/releases");
+const FIRST: &str = "4ba7ea8";
+const SECOND: &str = "406ee3e";
+const THIRD: &str = "4a8c29b";
+const FOURTH: &str = "7aae892";
+const FIFTH: &str = "18acff6";
+const SIXTH: &str = "c0dd18d";
+const SEVENTH: &str = "99ff5d5b";
+const RESP: [&str; 2] = ["--resp", "127.0.0.1:0"];
+
+/// The file in which a node of format 7 reserves disk space for its deferred writes, and its size.
+const DEFERRED_WRITES_RESERVE: &str = "debts-reserve";
+const DEFERRED_WRITES_RESERVE_BYTES: u64 = 256 << 10;
+
+/// Each release, and its newest data format.
+pub(crate) const RELEASES: [(&str, u8); 7] =
+    [(FIRST, 2), (SECOND, 3), (THIRD, 4), (FOURTH, 5), (FIFTH, 6), (SIXTH, 7), (SEVENTH, 8)];
+
+/// The binary of the release that has this data format. `TOLLKEEPER_TEST_FORMAT_3` is the path of that
+/// of format 3, and so on. Without the variable, this prints that the test is skipped.
+pub(crate) fn binary_of_format(format: u8) -> Option<String> {
+    let variable = format!("TOLLKEEPER_TEST_FORMAT_{format}");
+    let (release, _) = RELEASES.iter().find(|(_, own)| *own == format).unwrap();
+    let skip = |_: &_| report_skipped(&format!("{variable} does not name the binary of {release}"));
+    std::env::var(&variable).inspect_err(skip).ok()
+}
+
+fn format_of(release: &str) -> u8 {
+    RELEASES.iter().find(|(commit, _)| *commit == release).expect(release).1
+}
+
+/// A copy of what a release has stored.
+struct Stored {
+    directory: Directory,
+    format: u8,
+    /// The ids that the release gave out, by place and round.
+    recorded: Value,
+    /// The binary that opens a standalone node.
+    server: String,
+    /// Whether it has grants, and reservations on split chains.
+    has_credits: bool,
+}
+
+impl Stored {
+    fn for_release(release: &str, test: &str) -> Self {
+        let name = format!("{test}-{release}");
+        Self::copy(&Path::new(FIXTURES).join(release), format_of(release), &name)
+    }
+
+    fn copy(from: &Path, format: u8, name: &str) -> Self {
+        let directory = Directory::new(name);
+        copy(from, &directory.0);
+        directory.write("policy.toml", &policy(format));
+        let recorded = serde_json::from_slice(&fs::read(from.join("given.json")).unwrap()).unwrap();
+        Self { directory, format, recorded, server: binary().to_owned(), has_credits: format > 5 }
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.directory.0.join(name).display().to_string()
+    }
+
+    fn serve(&self, data: &str) -> Daemon {
+        StartingDaemon::spawn(&mut self.serve_command(data)).wait_ready()
+    }
+
+    fn serve_command(&self, data: &str) -> Command {
+        let mut serve = command_for(&self.server, ["serve", "--listen", "127.0.0.1:0"]);
+        serve.args(["--data", &self.path(data), "--policy", &self.path("policy.toml")]).args(RESP);
+        serve
+    }
+
+    /// Compares the values that were stored at a place, `single` or `cluster`, and changes none.
+    fn assert_values(&self, daemon: &Daemon, place: &str) {
+        ROUNDS.iter().for_each(|round| assert_round(daemon, round, &self.recorded[place][round]));
+        if self.format > 3 {
+            format_4::assert_values(daemon, &self.recorded[place]);
+        }
+        if self.format > 4 {
+            format_5::assert_values(daemon, &self.recorded[place]);
+        }
+        if self.has_credits {
+            format_6::assert_rounds(daemon, "values credits", &self.recorded[place]);
+            let totals = match self.format {
+                6 => "values credits, in format 6 only",
+                _ => "values credits, from format 7 on",
+            };
+            format_6::assert_rounds(daemon, totals, &self.recorded[place]);
+        }
+        if self.format > 5 {
+            format_6::assert_rounds(daemon, "values", &self.recorded[place]);
+        }
+        if self.format > 6 {
+            format_7::assert_values(daemon, &self.recorded[place]);
+        }
+        if self.format > 7 {
+            format_8::assert_values(daemon, &self.recorded[place]);
+        }
+        if self.recorded[place]["before_skip"].is_object() {
+            match self.format {
+                5 => format_5::assert_once(daemon, "values after the skip, in format 5 only"),
+                _ => format_6::run_once(binary(), daemon, "values after the skip"),
+            }
+        }
+    }
+
+    /// Compares what the permits and reservations of a place give back. That ends them.
+    fn assert_ends(&self, daemon: &Daemon, place: &str) {
+        if self.format > 3 {
+            format_4::assert_ends(daemon, &self.recorded[place]);
+        }
+        if self.format > 4 {
+            format_5::assert_ends(daemon, &self.recorded[place]);
+        }
+        if self.has_credits {
+            format_6::assert_rounds(daemon, "end credits", &self.recorded[place]);
+        }
+        if self.format > 5 {
+            format_6::assert_rounds(daemon, "end", &self.recorded[place]);
+        }
+        if self.format > 6 {
+            format_7::assert_ends(daemon, &self.recorded[place]);
+        }
+        if self.format > 7 {
+            format_8::assert_ends(daemon);
+        }
+    }
+
+    /// Restores a backup of a place as a single node, and compares all of its values.
+    fn assert_backup(&self, file: &str, place: &str) {
+        let restore = ["restore", &self.path(file), "--data", &self.path("new")];
+        run(&mut command_for(&self.server, restore)).assert_success();
+        let daemon = self.serve("new");
+        self.assert_values(&daemon, place);
+        self.assert_ends(&daemon, place);
+    }
+
+    /// Starts the single node, and compares all of its values.
+    fn assert_single_node(&self) -> Daemon {
+        let daemon = self.serve("single");
+        self.assert_values(&daemon, "single");
+        // Only the file of operator changes has these.
+        assert_eq!(scenario::left(&daemon, &["PUT /files", "user=late"])["storage"], 58);
+        if self.format > 3 {
+            format_4::assert_late_values(&daemon);
+        }
+        if self.format > 4 {
+            format_5::assert_once(&daemon, "values late");
+            format_5::assert_rounds(&daemon, "values of the directory", &self.recorded["single"]);
+        }
+        if self.has_credits {
+            format_6::run_once(binary(), &daemon, "values late credits");
+        }
+        if self.format > 5 {
+            format_6::run_once(binary(), &daemon, "values late");
+        }
+        if self.format > 6 {
+            format_7::run(binary(), &daemon, "values late");
+        }
+        if self.format > 7 {
+            format_8::assert_history(&daemon, &self.recorded["single"]["late_policy_history"]);
+        }
+        daemon
+    }
+
+    /// Starts the cluster, and compares all values at each node. One node has everything in its
+    /// snapshot, one has everything in its log, and one has half in each.
+    fn assert_cluster(&self) {
+        let (_lock, mut fleet) = fleet_of("stored-cluster", self.format);
+        for node in 0..3 {
+            fs::rename(self.path(&format!("node-{}", node + 1)), fleet.data_directory(node))
+                .unwrap();
+        }
+        if self.format > 3 {
+            let replayed = &self.recorded["cluster"]["replayed"];
+            let to = replayed["to"].to_string();
+            assert_eq!(
+                inspect(&fleet.data_directory(2), &["--to", &to])["state_hash"],
+                replayed["hash"]
+            );
+        }
+        // A peek fails during an election, which a busy machine could cause.
+        fleet.flags.push("--election-timeout=1s".to_owned());
+        if self.format > 4 {
+            fleet.flags.push("--self-replace".to_owned());
+        }
+        fleet.restart(&[0, 1, 2]);
+        fleet.await_ready();
+        if self.format > 3 {
+            // This brings back the limit that the last policy lacks.
+            fleet.leader_command(&["policy", "apply", &self.path("policy.toml")]).assert_success();
+            (0..3).for_each(|node| fleet.await_caught_up(node, fleet.leader()));
+        }
+        (0..3).for_each(|node| self.assert_values(fleet.node(node), "cluster"));
+        if self.format > 4 {
+            let recorded = &self.recorded["cluster"];
+            assert_eq!(members(&fleet), recorded["members"]);
+            format_5::assert_rounds(fleet.node(2), "values of the directory", recorded);
+            // Only format 6 records a gap for a node that is replaced after a graceful shutdown.
+            // From format 8 on, a member has died.
+            let has_replacement_gap = self.format == 6 && recorded["had_outage"] == true;
+            match has_replacement_gap || recorded["failures"].is_object() {
+                true => format_6::run_once(binary(), fleet.node(2), "values after the outage"),
+                false => format_5::assert_once(fleet.node(2), "values of the cluster"),
+            }
+        }
+        if self.format > 5 {
+            format_6::assert_deferred_writes_flushed(&fleet);
+        }
+        if self.format > 6 {
+            format_7::assert_deferred_writes(&fleet);
+        }
+        self.assert_ends(fleet.node(1), "cluster");
+        let leader = fleet.leader();
+        let to = fleet.status(leader).unwrap()["applied"].to_string();
+        (0..3).for_each(|node| fleet.await_caught_up(node, leader));
+        (0..3).for_each(|node| fleet.kill(node));
+        let hashes = [0, 1, 2]
+            .map(|node| inspect(&fleet.data_directory(node), &["--to", &to])["state_hash"].take());
+        assert!(hashes[0].is_string() && hashes.iter().all(|it| *it == hashes[0]), "{hashes:?}");
+    }
+}
+
+/// Copies a directory. Fixtures omit the trailing zeros of preallocated files, and this restores them.
+fn copy(from: &Path, to: &Path) {
+    for (name, bytes) in files(from) {
+        let path = to.join(&name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(&path, &bytes).unwrap();
+        let length = if is_segment(&name) {
+            u64::from_le_bytes(bytes[48..56].try_into().unwrap())
+        } else if name.ends_with(DEFERRED_WRITES_RESERVE) {
+            DEFERRED_WRITES_RESERVE_BYTES
+        } else {
+            continue;
+        };
+        fs::File::options().write(true).open(path).unwrap().set_len(length).unwrap();
+    }
+}
+
+fn is_segment(path: &Path) -> bool {
+    path.extension().is_some_and(|ending| ending == "log")
+}
+
+/// Reads all files below a directory except locks, in order. Preallocated files lose their trailing zeros.
+fn files(top: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+    let (mut paths, mut files) = (vec![top.to_owned()], Vec::new());
+    while let Some(path) = paths.pop() {
+        if path.is_dir() {
+            paths.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
+        } else if !path.ends_with("lock") {
+            let mut bytes = fs::read(&path).unwrap();
+            if is_segment(&path) || path.ends_with(DEFERRED_WRITES_RESERVE) {
+                let last_page = bytes.chunks(512).rposition(|page| page != [0; 512]);
+                bytes.truncate(last_page.map_or(0, |page| 512 * (page + 1)));
+            }
+            files.push((path.strip_prefix(top).unwrap().to_owned(), bytes));
+        }
+    }
+    files.sort();
+    files
+}
+
+/// Three nodes and a spare one, at the peer addresses that the fixtures have. The socket keeps other tests
+/// from them. It comes first, so that it is dropped after the nodes have ended.
+fn fleet_of(name: &str, format: u8) -> (UdpSocket, Fleet) {
+    let address = |node: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, 19_440 + node));
+    // Otherwise this could hold the addresses while it waits for a test that needs the whole machine.
+    lock_shared();
+    // Another test may have them for as long as it takes to record a cluster.
+    let lock = eventually_within(10 * WAIT_TIMEOUT, || UdpSocket::bind(address(0)));
+    let mut fleet = Fleet::plan(name, &policy(format), 4);
+    // The log records this path, and a fixture must have none of the machine that made it.
+    fleet.policy = "policy.toml".to_owned();
+    fleet.flags = RESP.map(str::to_owned).to_vec();
+    for (node, addresses) in (1..).zip(&mut fleet.node_addresses) {
+        (addresses.peers, addresses.advertised) = (address(node), address(node));
+    }
+    (lock, fleet)
+}
+
+/// The number and the role of each member.
+fn members(fleet: &Fleet) -> Value {
+    let status = fleet.status(0).unwrap();
+    let nodes = status["nodes"].as_array().unwrap();
+    nodes.iter().map(|member| json!([member["node"], member["role"]])).collect()
+}
+
+/// Gives a server a webhook, and returns its receiver. The file `secret` goes to the directory.
+fn add_webhook(serve: &mut Command, directory: &Directory) -> TcpListener {
+    let receiver = TcpListener::bind("127.0.0.1:0").unwrap();
+    receiver.set_nonblocking(true).unwrap();
+    let url = format!("http://{}/hook", receiver.local_addr().unwrap());
+    let secret = directory.write("secret", &BASE64_STANDARD.encode(webhooks::SECRET));
+    serve.args(["--webhook", &url, "--webhook-secret-file", &secret]);
+    receiver
+}
+
+fn inspect(data: &str, more: &[&str]) -> Value {
+    run(command(["log", "inspect", "--json", "--data", data]).args(more))
+        .assert_success()
+        .json()
+        .remove(0)
+}
+
+#[test]
+fn a_single_node_of_each_release_opens_whole() {
+    // The first release needs an upgrade, and the last one has all kinds of state.
+    let [first, .., last] = RELEASES;
+    for (release, _) in tiered(vec![first, last], RELEASES.to_vec(), RELEASES.to_vec()) {
+        let stored = Stored::for_release(release, "single");
+        let log = stored.assert_single_node().log();
+        assert_eq!(log.contains("upgraded the data directory from format 2"), release == FIRST);
+        let daemon = stored.assert_single_node();
+        assert!(!daemon.log().contains("upgraded"));
+        stored.assert_ends(&daemon, "single");
+    }
+}
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn a_cluster_of_each_release_opens_whole() {
+    RELEASES
+        .iter()
+        .for_each(|(release, _)| Stored::for_release(release, "cluster").assert_cluster());
+}
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn backups_and_snapshots_of_each_release_are_restored() {
+    let files = [
+        (FIRST, "node-2/000000000001.snap", "cluster"),
+        (SECOND, "single.backup", "single"),
+        (SECOND, "cluster.backup", "cluster"),
+        (THIRD, "single.backup", "single"),
+        (THIRD, "cluster.backup", "cluster"),
+        (FOURTH, "single.backup", "single"),
+        (FOURTH, "cluster.backup", "cluster"),
+        (FIFTH, "single.backup", "single"),
+        (FIFTH, "cluster.backup", "cluster"),
+        (SIXTH, "single.backup", "single"),
+        (SIXTH, "cluster.backup", "cluster"),
+        (SEVENTH, "single.backup", "single"),
+        (SEVENTH, "cluster.backup", "cluster"),
+    ];
+    for (release, file, place) in files {
+        let stored = Stored::for_release(release, "restore");
+        let report = run(&mut command(["snapshot", "inspect", &stored.path(file), "--json"]))
+            .assert_success();
+        assert_eq!(report.json()[0]["sessions"], 2);
+        stored.assert_backup(file, place);
+    }
+}
+
+#[test]
+fn the_notices_that_a_release_could_not_deliver_are_delivered() {
+    for release in [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH] {
+        let stored = Stored::for_release(release, "notices");
+        let mut serve = stored.serve_command("single");
+        let receiver = add_webhook(&mut serve, &stored.directory);
+        let _daemon = StartingDaemon::spawn(&mut serve).wait_ready();
+        for _ in ROUNDS {
+            let notice = webhooks::receive(&receiver, 200);
+            assert_eq!([&notice["data"]["percent"], &notice["data"]["remaining"]], [80, 15]);
+        }
+        if stored.format > 5 {
+            let notice = webhooks::receive(&receiver, 200);
+            assert_eq!([&notice["data"]["low"], &notice["data"]["balance"]], [10, 6]);
+        }
+    }
+}
+
+/// Such a snapshot has neither the policy nor overrides and identities.
+#[test]
+fn the_snapshot_of_a_single_node_of_the_first_release_restores_its_counters() {
+    let stored = Stored::for_release(FIRST, "counters");
+    let (file, data) = (stored.path("single/000000000002.snap"), stored.path("new"));
+    let restore = ["restore", &file, "--data", &data];
+    let refused = run(command(restore).args(["--cluster", "c", "--member", "1=127.0.0.1:1"]));
+    assert!(refused.code == 2 && refused.stderr.contains("has no policy"), "{refused:?}");
+    let restored = run(&mut command(restore)).assert_success();
+    assert!(restored.stderr.contains("no policy, overrides or identities"), "{restored:?}");
+    let daemon = stored.serve("new");
+    ROUNDS
+        .iter()
+        .for_each(|round| assert_counters(&daemon, round, &stored.recorded["single"][round]));
+}
+
+#[test]
+fn an_upgrade_keeps_the_old_files_and_hashes_api_keys() {
+    let stored = Stored::for_release(FIRST, "old-files");
+    let _ = stored.serve("single");
+    run(&mut command(["cluster", "recover", "--data", &stored.path("node-1"), "--lost", "2,3"]))
+        .assert_success();
+    for (name, old) in [("single", "format-2"), ("node-1", "before-recovery/format-2")] {
+        let (data, fixture) = (stored.directory.0.join(name), Path::new(FIXTURES).join(FIRST));
+        assert!(files(&data.join(old)) == files(&fixture.join(name)), "{name}");
+        let has_key = |bytes: &[u8]| bytes.windows(7).any(|window| window == b"secret-");
+        let mut with_keys = files(&data).into_iter().filter(|(_, bytes)| has_key(bytes)).peekable();
+        assert!(with_keys.peek().is_some() && with_keys.all(|(path, _)| path.starts_with(old)));
+    }
+}
+
+#[test]
+fn what_cannot_be_upgraded_stays_as_it_is() {
+    let stored = Stored::for_release(FIRST, "refused");
+    let (policy, single) = (stored.path("policy.toml"), stored.path("single"));
+    let wrong = stored.directory.write("wrong.toml", "schema = 1\nnothing = 1\n");
+    let flip = |name: &str, at: usize| {
+        let mut bytes = fs::read(stored.path(name)).unwrap();
+        bytes[at] ^= 1;
+        fs::write(stored.path(name), bytes).unwrap();
+    };
+    let refuses = |data: &str, flags: &[&str], words: &str| {
+        let before = files(Path::new(data));
+        let output = run(command(["serve", "--data", data]).args(flags));
+        assert!(output.code != 0 && output.stderr.contains(words), "{output:?}");
+        assert!(files(Path::new(data)) == before, "{words}");
+    };
+    refuses(&single, &["--policy", &wrong], "nothing");
+    flip("single/changes", 60);
+    refuses(&single, &["--policy", &policy], "changes");
+    let node = ["--cluster", "test", "--node-id", "1"];
+    refuses(&stored.path("strict"), &node, "a policy that this version rejects");
+    flip("node-1/log/000000000001.log", 600);
+    refuses(&stored.path("node-1"), &node, "is damaged at offset");
+    let before = files(Path::new(&stored.path("node-3")));
+    assert!(inspect(&stored.path("node-3"), &[])["state_hash"].is_string());
+    assert!(files(Path::new(&stored.path("node-3"))) == before);
+}
+
+/// `strace` kills the server before its first call of a kind, then in a new copy before its second,
+/// and so on until it gets past the upgrade.
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn an_upgrade_that_is_killed_at_any_step_goes_on_at_the_next_start() {
+    let traces = Command::new("strace").args(["-o", "/dev/null", "true"]).status();
+    if !traces.is_ok_and(|status| status.success()) {
+        return report_skipped("strace is not installed, or not permitted");
+    }
+    lock_shared();
+    // A server that is not killed ends because its port is taken.
+    let occupied = TcpListener::bind("127.0.0.1:0").unwrap();
+    let occupied = occupied.local_addr().unwrap().to_string();
+    let whole =
+        inspect(&Stored::for_release(FIRST, "killed").path("node-1"), &[])["state_hash"].take();
+    for name in ["single", "node-1"] {
+        let mut killed = 0;
+        loop {
+            let stored = Stored::for_release(FIRST, "killed");
+            let (data, policy) = (stored.path(name), stored.path("policy.toml"));
+            let inject = format!("inject=/^rename:signal=KILL:when={}", killed + 1);
+            let mut serve =
+                command_for("strace", ["-o", "/dev/null", "-e", &inject, binary(), "serve"]);
+            serve.args([
+                "--data", &data, "--policy", &policy, "--listen", &occupied, "--admin", &occupied,
+            ]);
+            if name != "single" {
+                serve.args(["--cluster", "test", "--node-id", "1", "--peer-listen", &occupied]);
+            }
+            let was_killed = serve.output().unwrap().status.signal().is_some();
+            match name {
+                "single" => drop(stored.assert_single_node()),
+                _ => assert_eq!(inspect(&data, &[])["state_hash"], whole, "after {killed} renames"),
+            }
+            if !was_killed {
+                break;
+            }
+            killed += 1;
+        }
+        assert!(killed >= 8, "{name}: {killed}");
+    }
+}

@@ -1,0 +1,14 @@
+//! Tests how requests are matched to limits, and how the limits decide.
+
+mod accounts;
+mod attribute_values;
+mod attributes;
+mod built_in_policy;
+mod delay;
+mod null_attributes;
+mod permits;
+mod quota_tables;
+mod reports;
+mod reservations;
+mod reused_ids;
+mod timed_blocks;

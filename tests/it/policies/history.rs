@@ -1,0 +1,627 @@
+//! Tests `policy history`, `policy rollback` and the safety checks of `policy apply`.
+
+use std::ffi::OsStr;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::unix::ffi::OsStrExt;
+use std::process::Stdio;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tollkeeper::admin::bodies::PolicyConflict;
+use tollkeeper_testkit::{
+    Daemon, Directory, Fleet, Output, StartingDaemon, binary, command, command_for, http, run,
+    until,
+};
+
+use crate::compatibility::releases::binary_of_format;
+
+/// Returns a policy with this daily quota, and a second limit per `attribute`.
+fn policy(quota: u64, attribute: &str) -> String {
+    format!(
+        "schema = 1\n[api.shop.limit]\n\
+         daily = {{ per = ['user'], sliding = '{quota}/day' }}\n\
+         burst = {{ per = ['{attribute}'], sliding = '1000000/min' }}\n"
+    )
+}
+
+fn serve(program: &str, data: &str, policy: &str) -> Daemon {
+    let mut serve = command_for(program, ["serve", "--listen", "127.0.0.1:0", "--workers", "1"]);
+    serve.args(["--http", "127.0.0.1:0", "--data", data, "--policy", policy]);
+    StartingDaemon::spawn(&mut serve).wait_ready()
+}
+
+fn stop(daemon: Daemon) {
+    daemon.terminate();
+    assert!(daemon.wait().0.success());
+}
+
+fn path(directory: &Directory, name: &str) -> String {
+    directory.0.join(name).display().to_string()
+}
+
+/// Starts a standalone node with a quota of 1000.
+fn standalone(directory: &Directory) -> Daemon {
+    serve(binary(), &path(directory, "data"), &directory.write("own.toml", &policy(1000, "user")))
+}
+
+fn policy_command(admin: SocketAddr, arguments: &[&str]) -> Output {
+    let mut command = command(["policy"]);
+    run(command.args(arguments).args(["--admin", &admin.to_string()]).env("USER", "ada"))
+}
+
+fn apply(admin: SocketAddr, directory: &Directory, quota: u64, flags: &[&str]) -> Output {
+    let file = directory.write(&format!("{quota}.toml"), &policy(quota, "user"));
+    policy_command(admin, &[&["apply", &file], flags].concat())
+}
+
+/// Returns the entries of the history, newest first.
+fn history(admin: SocketAddr) -> Vec<Value> {
+    let report = policy_command(admin, &["history", "--json"]).assert_success().json().remove(0);
+    report["policies"].as_array().unwrap().clone()
+}
+
+/// Returns the sequence number and the daily quota of each stored policy, newest first.
+fn quotas(admin: SocketAddr) -> Vec<(u64, u64)> {
+    let quota = |entry: &Value| {
+        let sequence = entry["sequence"].as_u64().unwrap();
+        let stored = http::get(admin, &format!("/v1/policy?sequence={sequence}")).body;
+        let quota = stored.split_once("/day").unwrap().0.rsplit_once('\'').unwrap().1;
+        (sequence, quota.parse().unwrap())
+    };
+    history(admin).iter().map(quota).collect()
+}
+
+fn running_text(admin: SocketAddr) -> String {
+    policy_command(admin, &["show", "--source"]).assert_success().stdout
+}
+
+#[track_caller]
+fn assert_refused(output: &Output, reason: &str) {
+    assert!(output.code == 2 && output.stderr.contains(reason), "{output:?}");
+}
+
+fn check(address: SocketAddr, user: &str) -> http::Response {
+    let attributes = json!({ "user": user });
+    let body = json!({ "api": "shop", "method": "GET", "path": "/", "attributes": attributes });
+    http::post(address, "/v1/check", &body.to_string())
+}
+
+/// Runs `test` while one user sends checks to `address`, after at least 50 such checks.
+fn under_traffic<T>(address: SocketAddr, test: impl FnOnce() -> T) -> T {
+    struct StopOnDrop<'a>(&'a AtomicBool);
+    impl Drop for StopOnDrop<'_> {
+        fn drop(&mut self) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+
+    let is_over = AtomicBool::new(false);
+    let sent = AtomicU64::new(0);
+    std::thread::scope(|scope| {
+        let _stop = StopOnDrop(&is_over);
+        scope.spawn(|| {
+            while !is_over.load(Ordering::Relaxed) {
+                check(address, "ann");
+                sent.fetch_add(1, Ordering::Relaxed);
+                // Paces the load, so that it stays below a quota of 5000 for 50 seconds.
+                std::thread::sleep(Duration::from_millis(10));
+            }
+        });
+        until("there is a baseline", || sent.load(Ordering::Relaxed) >= 50);
+        test()
+    })
+}
+
+#[test]
+fn stored_policies_can_be_shown_compared_and_restored() {
+    let directory = Directory::new("policy-history-commands");
+    let daemon = standalone(&directory);
+    let admin = daemon.admin;
+    assert_refused(&policy_command(admin, &["rollback"]), "the history has no earlier policy");
+
+    let applied = apply(admin, &directory, 20, &[]).assert_success();
+    assert!(applied.stdout.contains("~ limit daily"), "{applied:?}");
+    let again = apply(admin, &directory, 20, &["--json"]).assert_success().json().remove(0);
+    assert_eq!([&again["sequence"], &again["changes"]], [&json!(2), &json!([])]);
+    let entries = history(admin);
+    assert_eq!(entries[0]["author"], "ada (default at 127.0.0.1)");
+    assert_eq!(entries[1]["author"], Value::Null);
+    assert!(entries.iter().all(|entry| entry["applied_at"].is_string()), "{entries:?}");
+    let page = http::post(admin, "/v1/console", r#"{"page":"policy"}"#).body;
+    assert!(page.contains("ada (default at 127.0.0.1)"), "{page}");
+
+    let version = &entries[1]["version"].as_str().unwrap()[..8];
+    for (selector, quota) in [("1", 1000), (version, 1000), ("2", 20), ("running", 20)] {
+        let shown = policy_command(admin, &["show", selector, "--source"]).assert_success();
+        assert_eq!(shown.stdout, policy(quota, "user"));
+    }
+    assert_refused(&policy_command(admin, &["show", "3"]), "the history has no policy `3`");
+    let [own, new] = ["own.toml", "20.toml"].map(|name| path(&directory, name));
+    let diff = |arguments: &[&str]| policy_command(admin, arguments).assert_success().stdout;
+    assert_eq!(diff(&["diff", "1", "running"]), diff(&["diff", &own, &new]));
+    assert_eq!(diff(&["diff", &own]), diff(&["diff", &new, &own]));
+
+    let rollback = policy_command(admin, &["rollback"]).assert_success();
+    assert!(rollback.stdout.contains("the usage since then is not restored"), "{rollback:?}");
+    assert_eq!(running_text(admin), policy(1000, "user"));
+    daemon.wait_for_log("from rollback to policy 1");
+    assert_refused(&policy_command(admin, &["rollback"]), "already a rollback");
+    policy_command(admin, &["rollback", "2"]).assert_success();
+    assert_eq!(quotas(admin), [(4, 20), (3, 1000), (2, 20), (1, 1000)]);
+
+    // Policy 2 has the running text, but is not the running entry.
+    let files = json!([{ "name": "a.toml", "text": policy(7, "user") }]);
+    let stale = json!({ "origin": "test", "files": files, "replaces": 2 });
+    assert_eq!(http::post(admin, "/v1/policy", &stale.to_string()).status, 409);
+    assert_eq!(running_text(admin), policy(20, "user"));
+}
+
+#[test]
+fn a_standalone_history_survives_a_crash_an_edit_and_a_restore() {
+    let directory = Directory::new("policy-history-standalone");
+    let daemon = standalone(&directory);
+    directory.write("own.toml", &policy(10, "user"));
+    daemon.signal("HUP");
+    until("the node reloads its file", || history(daemon.admin).len() == 2);
+    apply(daemon.admin, &directory, 20, &[]).assert_success();
+    let before = history(daemon.admin);
+    let backup = path(&directory, "backup");
+    daemon.admin_command(&["backup", &backup]).assert_success();
+    drop(daemon);
+
+    let data = path(&directory, "data");
+    let edited = directory.write("own.toml", &policy(30, "user"));
+    let daemon = serve(binary(), &data, &edited);
+    assert_eq!(history(daemon.admin)[1..], before);
+    assert_eq!(quotas(daemon.admin), [(4, 30), (3, 20), (2, 10), (1, 1000)]);
+    drop(daemon);
+
+    directory.write("data/policy-history", "[{");
+    let daemon = serve(binary(), &data, &edited);
+    daemon.wait_for_log("cannot read the policy history");
+    assert_eq!(quotas(daemon.admin), [(1, 30)]);
+
+    let restored = path(&directory, "restored");
+    run(&mut command(["restore", &backup, "--data", &restored])).assert_success();
+    let daemon = serve(binary(), &restored, &format!("{restored}/policy"));
+    assert_eq!(history(daemon.admin), before);
+    policy_command(daemon.admin, &["rollback"]).assert_success();
+    assert_eq!(running_text(daemon.admin), policy(10, "user"));
+}
+
+/// Regression: `per = ["acount"]` passed `check`, `diff` and `apply --strict`, and then every
+/// request failed.
+#[test]
+fn strict_refuses_a_misspelled_attribute_only_if_traffic_has_the_old_one() {
+    let directory = Directory::new("policy-history-typo");
+    let daemon = standalone(&directory);
+    let admin = daemon.admin;
+    let typo = directory.write("typo.toml", &policy(1000, "usr"));
+    let warning = "the attribute `usr` is one typo away from `user`";
+    for output in
+        [run(&mut command(["policy", "check", &typo])), policy_command(admin, &["diff", &typo])]
+    {
+        assert!(output.code == 0 && output.stderr.contains(warning), "{output:?}");
+    }
+
+    let without_traffic = policy_command(admin, &["apply", &typo, "--strict"]).assert_success();
+    assert!(without_traffic.stderr.contains(warning), "{without_traffic:?}");
+    assert!(without_traffic.stdout.contains("callers of `shop` must send `usr`\n"));
+    policy_command(admin, &["rollback"]).assert_success();
+
+    until("a check is sampled", || {
+        check(admin, "ann");
+        http::get(admin, "/v1/policy/traffic").json()["nodes"]["0"]["attributes"]["shop"]
+            == json!(["method", "path", "user"])
+    });
+    let refused = policy_command(admin, &["apply", &typo, "--strict"]);
+    assert_refused(&refused, "nothing was applied: in `shop.burst`, the attribute `usr` replaces");
+    assert_eq!(running_text(admin), policy(1000, "user"));
+    policy_command(admin, &["apply", &typo, "--strict", "--confirm-rename"]).assert_success();
+
+    // Correcting the typo needs no confirmation, and neither does an unrelated attribute.
+    assert_eq!(apply(admin, &directory, 1000, &["--strict"]).code, 0);
+    let team = directory.write("team.toml", &policy(1000, "team"));
+    let applied = policy_command(admin, &["apply", &team, "--strict", "--json"]).assert_success();
+    let required = json!([{ "api": "shop", "name": "team", "classes": [], "or": [] }]);
+    assert_eq!(applied.json()[0]["required_attributes"], required);
+    assert_eq!(applied.stderr, "");
+}
+
+/// `apply` makes several requests, but a pipe can be read only once.
+#[test]
+fn apply_accepts_a_token_from_a_pipe() {
+    let directory = Directory::new("policy-history-token");
+    let daemon = standalone(&directory);
+    let added = daemon.admin_command(&["principal", "add", "ops", "--rights", "all", "--json"]);
+    let token = added.assert_success().json()[0]["token"].as_str().unwrap().to_owned();
+
+    let file = directory.write("new.toml", &policy(5, "user"));
+    let mut apply = command(["policy", "apply", &file, "--token-file", "/dev/stdin"]);
+    apply.args(["--admin", &daemon.admin.to_string()]);
+    let mut child = apply.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(token.as_bytes()).unwrap();
+    assert!(child.wait().unwrap().success());
+}
+
+#[test]
+#[ignore = "holds an election; .ci/run runs it"]
+fn a_cluster_history_survives_a_leader_change_a_restart_and_a_restore() {
+    let fleet = Fleet::plan("policy-history-cluster", &policy(1000, "user"), 3);
+    let mut fleet = fleet.with_long_election_timeout().started(3);
+    let admins: Vec<SocketAddr> = fleet.node_addresses.iter().map(|node| node.admin).collect();
+    let leader = fleet.leader();
+    let other = (leader + 1) % 3;
+    apply(admins[other], &fleet.directory, 20, &[]).assert_success();
+    // One node restarts from a snapshot, and the others from the log.
+    fleet.admin_command(other, &["cluster", "snapshot"]).assert_success();
+    fleet.make_leader(other);
+    fleet.stop(leader);
+    apply(admins[other], &fleet.directory, 30, &[]).assert_success();
+    let expected = history(admins[other]);
+    assert_eq!(quotas(admins[other]), [(3, 30), (2, 20), (1, 1000)]);
+    assert_eq!(expected[1]["author"], "ada (default at 127.0.0.1)");
+    let backup = path(&fleet.directory, "backup");
+    fleet.admin_command(other, &["backup", &backup]).assert_success();
+
+    fleet.stop_all();
+    fleet.restart(&[0, 1, 2]);
+    fleet.await_ready();
+    for admin in &admins {
+        until("the node has the whole history", || history(*admin) == expected);
+    }
+    fleet.stop_all();
+
+    let mut restored = Fleet::plan("policy-history-restored", "", 1);
+    restored.policy.clear();
+    let mut restore = command(["restore", &backup, "--data", &restored.data_directory(0)]);
+    run(restore.args(["--cluster", "test", "--member", &restored.member_arg(0)])).assert_success();
+    restored.restart(&[0]);
+    restored.await_ready();
+    let admin = restored.node_addresses[0].admin;
+    assert_eq!(history(admin), expected);
+    policy_command(admin, &["rollback"]).assert_success();
+    assert_eq!(quotas(admin)[0], (4, 20));
+}
+
+/// Runs `action` for each of three nodes at the same time.
+fn concurrently(action: impl Fn(usize) -> Output + Sync) -> [Output; 3] {
+    let action = &action;
+    std::thread::scope(|scope| {
+        [0, 1, 2].map(|node| scope.spawn(move || action(node))).map(|thread| thread.join().unwrap())
+    })
+}
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn concurrent_changes_never_undo_each_other_unnoticed() {
+    let fleet = Fleet::plan("policy-history-races", &policy(1000, "user"), 3);
+    let fleet = fleet.with_long_election_timeout().started(3);
+    let admins: Vec<SocketAddr> = fleet.node_addresses.iter().map(|node| node.admin).collect();
+    let directory = &fleet.directory;
+    let await_entries = |count: usize| {
+        until("all nodes agree", || admins.iter().all(|admin| history(*admin).len() == count));
+    };
+
+    // Each apply ends by showing its difference from the policy that it really replaces.
+    let applies = concurrently(|node| apply(admins[node], directory, 11 + node as u64, &[]));
+    await_entries(4);
+    for [(_, new), (_, old)] in quotas(admins[0]).array_windows() {
+        let output = &applies[*new as usize - 11];
+        let diffs: Vec<&str> = output.stdout.lines().filter(|line| line.contains('~')).collect();
+        assert!(
+            output.code == 0 && diffs.last().unwrap().contains(&format!("{old}/day")),
+            "{output:?}"
+        );
+        assert_eq!(output.stderr.matches("has changed in the meantime").count(), diffs.len() - 1);
+    }
+
+    let previous = quotas(admins[0])[1].1;
+    let rollbacks = concurrently(|node| policy_command(admins[node], &["rollback"]));
+    let mut codes = rollbacks.each_ref().map(|output| output.code);
+    codes.sort_unstable();
+    assert_eq!(codes, [0, 2, 2], "{rollbacks:?}");
+    await_entries(5);
+    assert_eq!(quotas(admins[0])[0], (5, previous));
+
+    let files = json!([{ "name": "a.toml", "text": policy(7, "user") }]);
+    let stale = json!({ "origin": "test", "files": files, "replaces": 4 }).to_string();
+    let (_, message) = http::post(admins[1], "/v1/policy", &stale).error();
+    assert_eq!(message, "another policy change came first: the active policy is number 5, not 4");
+
+    // A watch does not roll back somebody else's change.
+    std::thread::scope(|scope| {
+        let watch = scope.spawn(|| apply(admins[0], directory, 21, &["--watch", "1min"]));
+        await_entries(6);
+        apply(admins[1], directory, 22, &[]).assert_success();
+        assert_refused(&watch.join().unwrap(), "stopped watching: the policy has changed");
+    });
+    assert_eq!(quotas(admins[1])[0], (7, 22));
+}
+
+#[test]
+#[ignore = "takes seconds; .ci/run runs it"]
+fn a_watch_rolls_back_harmful_policies_and_keeps_a_harmless_one() {
+    let good = policy(5000, "user");
+    let fleet =
+        Fleet::plan("policy-history-watch", &good, 3).with_long_election_timeout().started(3);
+    let [admin, other] = [0, 1].map(|node| fleet.node_addresses[node].admin);
+    let watch = |text: &str, duration: &str| {
+        let file = fleet.directory.write("new.toml", text);
+        policy_command(admin, &["apply", &file, "--watch", duration, "--json"])
+    };
+
+    // The traffic goes to another node than the command.
+    under_traffic(other, || {
+        for harmful in [policy(5000, "usr"), policy(50, "user")] {
+            let output = watch(&harmful, "1min");
+            assert!(
+                output.code == 1 && output.stderr.contains("errors of `shop` rose"),
+                "{output:?}"
+            );
+            assert_eq!(output.json()[0]["watch"], "rolled_back");
+            assert_eq!(running_text(admin), good);
+        }
+
+        let harmless = policy(500_000, "user");
+        let output = watch(&harmless, "3s").assert_success();
+        assert_ne!(output.json()[0]["watch"], "rolled_back", "{output:?}");
+        assert_eq!(running_text(admin), harmless);
+    });
+}
+
+#[test]
+#[ignore = "takes seconds; .ci/run runs it"]
+fn a_watch_notices_a_missing_api_and_missing_traffic() {
+    let directory = Directory::new("policy-history-watch-standalone");
+    let daemon = standalone(&directory);
+    let idle = apply(daemon.admin, &directory, 5000, &["--watch", "1s"]).assert_success();
+    assert!(idle.stderr.contains("too little traffic to judge: `shop` had 0 of"), "{idle:?}");
+
+    let renamed = directory.write("renamed.toml", &policy(5000, "user").replace("shop", "store"));
+    for (port, address) in [("http", daemon.address_for("http")), ("admin", daemon.admin)] {
+        let output = under_traffic(address, || {
+            policy_command(daemon.admin, &["apply", &renamed, "--watch", "1min"])
+        });
+        let rise = format!("the {port} protocol rose");
+        assert!(output.code == 1 && output.stderr.contains(&rise), "{output:?}");
+        assert_eq!(running_text(daemon.admin), policy(5000, "user"));
+    }
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/long runs it"]
+fn a_mixed_cluster_applies_policies_and_starts_its_history_after_the_upgrade() {
+    let Some(old) = binary_of_format(7) else { return };
+    let mut fleet = Fleet::plan("policy-history-mixed", &policy(1000, "user"), 3);
+    fleet.binaries[2].clone_from(&old);
+    let mut fleet = fleet.with_long_election_timeout().started(3);
+    let admins: Vec<SocketAddr> = fleet.node_addresses.iter().map(|node| node.admin).collect();
+
+    // Both releases lead, and both receive the command.
+    for (leader, node, quota) in [(2, 0, 20), (0, 2, 30), (0, 1, 40)] {
+        fleet.make_leader(leader);
+        let applied = apply(admins[node], &fleet.directory, quota, &["--strict"]).assert_success();
+        assert!(applied.stdout.contains("`policy rollback` cannot undo"), "{applied:?}");
+        let expected = policy(quota, "user");
+        until("all nodes have the policy", || {
+            admins.iter().all(|at| running_text(*at) == expected)
+        });
+    }
+    for admin in [admins[0], admins[2]] {
+        assert_refused(&policy_command(admin, &["rollback"]), "upgrade it first");
+        assert_refused(
+            &apply(admin, &fleet.directory, 1, &["--watch", "1s"]),
+            "could not roll back",
+        );
+    }
+    let files = json!([{ "name": "a.toml", "text": policy(7, "user") }]);
+    let conditional = json!({ "origin": "test", "files": files, "replaces": 1 });
+    assert_eq!(http::post(admins[0], "/v1/policy", &conditional.to_string()).status, 409);
+
+    fleet.admin_command(2, &["cluster", "snapshot"]).assert_success();
+    fleet.stop(2);
+    fleet.binaries[2] = binary().to_owned();
+    fleet.restart(&[2]);
+    fleet.await_ready();
+    let is_enabled =
+        |at: &SocketAddr| http::get(*at, "/v1/policy/history").json()["disabled"].is_null();
+    until("the history is enabled", || admins.iter().all(is_enabled));
+
+    // The old command still works, and is recorded.
+    let file = fleet.directory.write("old.toml", &policy(50, "user"));
+    let mut old_apply = command_for(&old, ["policy", "apply", &file, "--admin"]);
+    run(old_apply.arg(admins[2].to_string())).assert_success();
+    policy_command(admins[2], &["rollback"]).assert_success();
+    assert_eq!(quotas(admins[2]), [(3, 40), (2, 50), (1, 40)]);
+    until("all nodes agree", || admins.iter().all(|at| history(*at) == history(admins[2])));
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn nodes_of_format_8_and_of_this_build_share_one_history() {
+    let Some(old) = binary_of_format(8) else { return };
+    let mut fleet = Fleet::plan("policy-history-format-8", &policy(1000, "user"), 3);
+    fleet.binaries[2] = old;
+    let fleet = fleet.with_long_election_timeout().started(3);
+    let admins: Vec<SocketAddr> = fleet.node_addresses.iter().map(|node| node.admin).collect();
+    let is_enabled =
+        |at: &SocketAddr| http::get(*at, "/v1/policy/history").json()["disabled"].is_null();
+    until("the history is enabled", || admins.iter().all(is_enabled));
+
+    // Each build leads while the other receives the commands.
+    for (leader, node, quota) in [(2, 0, 20), (0, 2, 30)] {
+        fleet.make_leader(leader);
+        apply(admins[node], &fleet.directory, quota, &[]).assert_success();
+        policy_command(admins[node], &["rollback"]).assert_success();
+    }
+    assert_eq!(quotas(admins[2]), [(5, 1000), (4, 30), (3, 1000), (2, 20), (1, 1000)]);
+    until("all nodes agree", || admins.iter().all(|at| history(*at) == history(admins[2])));
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/long runs it"]
+fn a_standalone_history_does_not_prevent_a_downgrade() {
+    let Some(old) = binary_of_format(7) else { return };
+    let directory = Directory::new("policy-history-downgrade");
+    let [data, own, backup, restored] =
+        ["data", "own.toml", "backup", "restored"].map(|name| path(&directory, name));
+    let daemon = standalone(&directory);
+    apply(daemon.admin, &directory, 20, &[]).assert_success();
+    assert_eq!(check(daemon.admin, "ann").json()["decision"], "allow");
+    daemon.admin_command(&["snapshot", "now"]).assert_success();
+    daemon.admin_command(&["backup", &backup]).assert_success();
+    stop(daemon);
+
+    let assert_is_intact = |daemon: &Daemon| {
+        assert_eq!(running_text(daemon.admin), policy(20, "user"));
+        assert_eq!(check(daemon.admin, "ann").json()["limits"][1]["remaining"], 18);
+    };
+    run(&mut command_for(&old, ["restore", &backup, "--data", &restored])).assert_success();
+    assert_is_intact(&serve(&old, &restored, &format!("{restored}/policy")));
+    let daemon = serve(&old, &data, &own);
+    assert_is_intact(&daemon);
+    apply(daemon.admin, &directory, 30, &[]).assert_success();
+    stop(daemon);
+
+    let daemon = serve(binary(), &data, &own);
+    assert_eq!(quotas(daemon.admin), [(3, 30), (2, 20), (1, 1000)]);
+}
+
+/// Regression: the author counted towards the size, so a policy that 0.5.0 accepts was refused.
+#[test]
+fn the_largest_policy_is_applied_with_its_author() {
+    const BYTES_MAX: usize = 800 << 10;
+    let fleet = Fleet::plan("history-largest", &policy(1000, "user"), 3);
+    let fleet = fleet.with_long_election_timeout().started(3);
+    let follower = fleet.node_addresses[(fleet.leader() + 1) % 3].admin;
+    let directory = Directory::new("history-largest-file");
+    let apply_padded = |padding: usize| {
+        let text = format!("{}#{}\n", policy(2000, "user"), "x".repeat(padding));
+        policy_command(follower, &["apply", &directory.write("large.toml", &text)])
+    };
+
+    let refusal = apply_padded(BYTES_MAX).stderr;
+    let (_, size) = refusal.split_once("819200 bytes, but has ").expect(&refusal);
+    let excess = size[..6].parse::<usize>().unwrap() - BYTES_MAX;
+    assert_ne!(apply_padded(BYTES_MAX - excess + 1).code, 0);
+    apply_padded(BYTES_MAX - excess).assert_success();
+    assert!(history(follower)[0]["author"].as_str().unwrap().starts_with("ada "));
+}
+
+/// Regression: the command stayed with the dead node, so the bad policy stayed too.
+#[test]
+#[ignore = "starts a cluster; .ci/run runs it"]
+fn a_watch_continues_at_another_node() {
+    let fleet = Fleet::plan("history-failover", &policy(5000, "user"), 3);
+    let mut fleet = fleet.with_long_election_timeout().started(3);
+    fleet.make_leader(1);
+    let [first, second] = [0, 1].map(|node| fleet.node_addresses[node].admin);
+    let directory = Directory::new("history-failover-file");
+    let file = directory.write("low.toml", &policy(1, "user"));
+    let mut apply = command(["policy", "apply", &file, "--watch", "30s"]);
+    apply.args(["--admin", &format!("{first},{second}")]).stdout(Stdio::piped());
+
+    let mut apply = apply.spawn().unwrap();
+    let mut lines = BufReader::new(apply.stdout.take().unwrap()).lines();
+    assert!(lines.any(|line| line.unwrap().starts_with("watching for")));
+    fleet.kill(0);
+    fleet.node(1).client_command(&["check", "shop", "/", "user=ann", "--count", "50"]);
+    assert_eq!(apply.wait().unwrap().code(), Some(1));
+    assert_eq!(quotas(second), [(3, 5000), (2, 1), (1, 5000)]);
+}
+
+/// Regression: `policy diff` of two files failed if an unused variable was invalid. With an empty
+/// variable, a diff of a stored policy called the default address, or connected without TLS.
+#[test]
+fn invalid_connection_variables_fail_only_a_diff_of_stored_policies() {
+    let directory = Directory::new("policy-diff-variables");
+    let old = directory.write("old.toml", &policy(10, "user"));
+    let new = directory.write("new.toml", &policy(20, "user"));
+    let diff = |policies: &[&str]| {
+        let mut diff = command(["policy", "diff"]);
+        diff.args(policies);
+        diff
+    };
+    let expected = run(&mut diff(&[&old, &new])).assert_success().stdout;
+
+    for (variable, value, complaint) in [
+        ("TOLLKEEPER_ADMIN", &b""[..], "--admin"),
+        ("TOLLKEEPER_ADMIN", b"7442", "--admin"),
+        ("TOLLKEEPER_ADMIN", b":7442", "--admin"),
+        ("TOLLKEEPER_ADMIN", b"\xff", "UTF-8"),
+        ("TOLLKEEPER_TLS", b"", "--tls"),
+        ("TOLLKEEPER_TOKEN_FILE", b"", "--token-file"),
+    ] {
+        let value = OsStr::from_bytes(value);
+        let of_files = run(diff(&[&old, &new]).env(variable, value));
+        assert_eq!(of_files.assert_success().stdout, expected, "{variable}={value:?}");
+
+        for policies in [&[&*new][..], &["running", &new], &[&old, "3"]] {
+            let output = diff(policies).env(variable, value).output().unwrap();
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            assert_eq!(output.status.code(), Some(2), "{variable}={value:?} {policies:?}");
+            assert!(stderr.contains(complaint), "{variable}={value:?} {policies:?}: {stderr}");
+        }
+    }
+}
+
+/// Regression: `policy apply` failed if the login name was not UTF-8.
+#[test]
+fn an_author_from_the_environment_need_not_be_utf8() {
+    let directory = Directory::new("policy-author-encoding");
+    let daemon = standalone(&directory);
+    let admin = daemon.admin.to_string();
+    let file = directory.write("new.toml", &policy(2, "user"));
+
+    let mut apply = command(["policy", "apply", &file, "--admin", &admin]);
+    run(apply.env("USER", OsStr::from_bytes(b"ren\xe9"))).assert_success();
+
+    let history =
+        run(&mut command(["policy", "history", "--admin", &admin])).assert_success().stdout;
+    assert!(history.contains("ren\u{fffd}"), "{history}");
+}
+
+/// Forwards one request to `admin`, but refuses a precondition as a cluster without a history does.
+fn forward_without_history(mut stream: &TcpStream, admin: SocketAddr) {
+    let mut reader = BufReader::new(stream);
+    let lines = reader.by_ref().lines().map(Result::unwrap);
+    let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+    let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    let body = std::io::read_to_string(reader.take(length.unwrap_or(0))).unwrap();
+
+    let response = if body.contains("\"replaces\"") {
+        let error =
+            json!({ "error": { "code": "conflict", "message": PolicyConflict::NO_HISTORY } });
+        format!("HTTP/1.1 409 Conflict\r\nconnection: close\r\n\r\n{error}")
+    } else {
+        let request = format!("{}\r\nconnection: close\r\n\r\n{body}", head.join("\r\n"));
+        http::send(admin, request.as_bytes())
+    };
+    stream.write_all(response.as_bytes()).unwrap();
+}
+
+/// Regression: a plain apply failed at a follower that offered the history before its leader did.
+#[test]
+fn only_a_watch_needs_the_history_that_a_node_has_offered() {
+    let directory = Directory::new("policy-history-late");
+    let daemon = standalone(&directory);
+    let admin = daemon.admin;
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let follower = listener.local_addr().unwrap();
+    std::thread::spawn(move || {
+        for stream in listener.incoming() {
+            forward_without_history(&stream.unwrap(), admin);
+        }
+    });
+
+    assert_refused(
+        &apply(follower, &directory, 10, &["--watch", "1s"]),
+        "needs the policy history",
+    );
+    let applied = apply(follower, &directory, 20, &[]).assert_success();
+    assert!(applied.stdout.contains("`policy rollback` cannot undo"), "{applied:?}");
+    assert_eq!(running_text(admin), policy(20, "user"));
+}

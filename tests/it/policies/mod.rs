@@ -1,0 +1,8 @@
+//! Tests the checking, loading and history of policies.
+
+mod check_and_test;
+mod coverage;
+mod error_messages;
+mod history;
+mod large_policy;
+mod text_handling;
