@@ -797,7 +797,7 @@ impl Nodes {
 }
 
 #[tokio::test]
-async fn a_check_without_an_answer_goes_to_the_next_node_with_the_same_id() {
+async fn a_check_without_a_response_goes_to_the_next_node_with_the_same_id() {
     let nodes = Nodes::start(&[Node::Closes, Node::Hangs, Node::Answers]).await;
     let options = Options { deadline: Duration::from_secs(2), ..Options::default() };
     let cluster = Cluster::connect(nodes.addrs.clone(), options).await.unwrap();
@@ -1043,7 +1043,7 @@ async fn two_nodes(code: Option<Code>) -> (Cluster, Handle, [Arc<Mutex<Partition
 }
 
 #[tokio::test]
-async fn a_client_that_starts_in_an_outage_gets_local_answers_until_another_node_decides() {
+async fn a_client_that_starts_in_an_outage_gets_local_decisions_until_another_node_decides() {
     let (cluster, handle, [first, second]) = two_nodes(Some(Code::NoQuorum)).await;
     let args = CheckArgs::new();
     for _ in 0..3 {

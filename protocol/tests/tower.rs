@@ -488,7 +488,7 @@ async fn a_node_that_fails_open_is_left_unless_the_log_has_decided_so() {
 }
 
 #[tokio::test]
-async fn a_local_answer_counts_as_usual_and_an_allow_is_logged() {
+async fn a_local_decision_counts_normally_and_an_allow_is_logged() {
     let mut mock = Mock::start(true).await;
     let limiter = mock.builder().timeout(Duration::from_secs(4)).build().unwrap();
     let local = |verdict| {

@@ -157,7 +157,7 @@ mod tests {
     use crate::engine::time::SECOND;
 
     #[test]
-    fn text_from_others_cannot_command_the_terminal() {
+    fn untrusted_text_cannot_command_the_terminal() {
         assert_eq!(printable("a\u{1b}[2Jb\r\u{9b}1mä\n"), r"a\u001b[2Jb\u000d\u009b1mä\u000a");
         let rows = [["a\nb".to_owned(), "c".to_owned()]];
         assert_eq!(table(&rows, &[]), "a\\u000ab  c\n");
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_one_line() {
+    fn a_response_is_one_line() {
         let denied = report("deny", 0, Some(SECOND), 120 * SECOND);
         assert_eq!(
             decision_line(&denied),

@@ -254,7 +254,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_change_of_members_may_take_long_but_not_without_a_majority() {
+    async fn a_change_of_members_may_take_long_but_not_without_a_quorum() {
         let change = || async {
             sleep(Duration::from_secs(600)).await;
             Ok(7)

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_use_the_unit_that_people_would_use() {
+    fn durations_use_human_readable_units() {
         for (nanos, text) in [
             (0, "0 ns"),
             (999, "999 ns"),

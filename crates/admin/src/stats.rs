@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_node_has_no_cluster_metrics() {
+    fn a_standalone_node_has_no_cluster_metrics() {
         assert!(!single_node_page().contains("tollkeeper_cluster_"));
     }
 

@@ -56,7 +56,7 @@ mod tests {
     use super::HeadScanner;
 
     #[test]
-    fn a_head_that_begins_after_an_answer_is_waited_for() {
+    fn a_head_that_begins_after_a_response_is_waited_for() {
         let mut end = HeadScanner::default();
         end.scan(b"POST / HTTP/1.1\r\n\r\na body\n\n");
         end.record_response();

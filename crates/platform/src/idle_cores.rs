@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_processors_of_this_process_count() {
+    fn only_the_cpus_of_this_process_count() {
         let stat = "cpu  9 9 9 9 9 9 9 9 9 9\ncpu0 1 2 3 4 5 6 7 8 9 9\ncpu1 0 0 0 500 0 0 0 0 0 0\n\
                     cpu2 0 0 0 20 0 0 0 0 0 0\ncpu10 100 0 0 0 0 0 0 0 0 0\nintr 7\n";
         let ticks = CpuTicks::parse("Name:\tx\nCpus_allowed_list:\t0,2-10\n", stat);

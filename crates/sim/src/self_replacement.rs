@@ -330,7 +330,7 @@ pub(super) fn run_seeds(seeds: Range<u64>) {
 }
 
 #[test]
-fn an_empty_node_comes_back_after_a_fault_at_any_step() {
+fn an_empty_node_rejoins_after_a_fault_at_any_step() {
     run_seeds(37..37 + tiered(1, 7, 350));
 }
 

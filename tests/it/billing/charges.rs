@@ -253,7 +253,7 @@ fn a_mode_leaves_a_gap_for_its_customer_and_unlimited_bills() {
 
 /// Regression: the answer said `enforce`.
 #[test]
-fn an_answer_shows_the_mode_of_an_override() {
+fn a_response_shows_the_mode_of_an_override() {
     let directory = Directory::new("billing-shadow");
     let daemon = serve(&directory, &[]);
     operate(&daemon, "override set shop.first account=acme shadow --reason trial").assert_success();

@@ -405,7 +405,7 @@ fn a_policy_may_not_orphan_balances() {
 }
 
 #[test]
-fn credits_need_their_own_right_for_their_api() {
+fn credits_need_their_own_permission_for_their_api() {
     let directory = Directory::new("credits-rights");
     let daemon = serve(&directory);
     let [ops, hook, gateway] = ["ops", "hook", "gateway"]
@@ -464,7 +464,7 @@ shop.credits;;late;;;;yes
 }
 
 #[test]
-fn a_low_balance_is_noticed_once_for_each_top_up() {
+fn a_low_balance_sends_one_event_for_each_top_up() {
     let directory = Directory::new("credits-low");
     let secret = directory.write("secret", &BASE64_STANDARD.encode(SECRET));
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -48,7 +48,7 @@ impl Llm {
 /// Regression: without a cost, `explain` checked 0 tokens, and said that the exhausted plan allows
 /// and pays.
 #[test]
-fn explain_needs_no_cost_to_see_that_a_limit_is_spent() {
+fn explain_needs_no_cost_to_see_that_a_limit_is_exhausted() {
     let llm = Llm::start("explain");
     let report = llm.run("explain llm / account=a --json").assert_success().json().remove(0);
     let payer = report["limits"].as_array().unwrap().iter().find(|limit| limit["pays"] == true);

@@ -218,7 +218,7 @@ async fn fifty_callers_get_exactly_plan_and_credits_although_the_leader_is_kille
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn a_node_that_is_alone_follows_the_chain_but_spends_no_credits() {
+fn a_partitioned_node_follows_the_chain_but_spends_no_credits() {
     avoid_midnight();
     let mut fleet = Fleet::plan("plans-alone", POLICY, 2).started(2);
     for words in [
@@ -244,7 +244,7 @@ fn a_node_that_is_alone_follows_the_chain_but_spends_no_credits() {
 }
 
 #[test]
-fn an_override_on_top_leaves_the_contract_and_a_plain_one_says_what_it_replaces() {
+fn a_stacked_override_leaves_the_contract_and_a_plain_one_says_what_it_replaces() {
     let shop = Shop::start("on-top");
     let quota = |shop: &Shop| shop.usage().rsplit('/').next().unwrap().to_owned();
     let listed =

@@ -137,7 +137,7 @@ fn denials_name_their_cause_and_shadow_mode_counts_customers() {
 }
 
 #[test]
-fn names_need_the_right_admin_and_can_be_erased() {
+fn names_need_the_admin_permission_and_can_be_erased() {
     let directory = Directory::new("history-erase");
     let token = directory.write("token", "the-token-of-the-admin");
     let daemon = serve(&directory, &["--admin-token-file", &token]);

@@ -48,7 +48,7 @@ fn read_event(listener: &TcpListener) -> (TcpStream, Value) {
 }
 
 #[test]
-fn notices_are_signed_and_survive_failures_and_a_crash() {
+fn webhook_events_are_signed_and_survive_failures_and_a_crash() {
     let directory = Directory::new("webhook");
     let policy = directory.write("policy.toml", POLICY);
     let secret = directory.write("secret", &BASE64_STANDARD.encode(SECRET));
@@ -94,7 +94,7 @@ fn notices_are_signed_and_survive_failures_and_a_crash() {
 /// Regression: rejected notices delayed the others by minutes, and those that filled the outbox kept
 /// new ones out for a day.
 #[test]
-fn a_new_notice_is_delivered_although_the_outbox_is_full_of_notices_that_hang() {
+fn a_new_event_is_delivered_although_the_outbox_is_full_of_events_that_hang() {
     let directory = Directory::new("webhook-full");
     let policy = directory.write("policy.toml", POLICY);
     let secret = directory.write("secret", &BASE64_STANDARD.encode(SECRET));

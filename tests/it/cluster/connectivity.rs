@@ -33,7 +33,7 @@ fn is_ready(fleet: &Fleet, node: usize) -> Option<bool> {
 /// lasted. Their metrics also reported them as healthy.
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn one_direction_is_enough_and_the_log_tells_the_story() {
+fn one_direction_is_enough_and_the_log_explains_the_failure() {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.unwrap();

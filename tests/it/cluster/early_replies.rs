@@ -230,7 +230,7 @@ fn a_leader_that_fails_loses_only_its_last_writes() {
 
 #[test]
 #[ignore = "holds several elections; .ci/run runs it"]
-fn a_leader_that_is_cut_off_loses_only_its_last_writes() {
+fn a_partitioned_leader_loses_only_its_last_writes() {
     let _exclusive = lock_exclusive();
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let fleet = &mut plan("early-partitions");
@@ -362,7 +362,7 @@ fn status_says_that_most_commands_come_through_followers() {
 /// Regression: clients stayed on the former leader, and never got an early reply again.
 #[test]
 #[ignore = "holds an election; .ci/run runs it"]
-fn a_former_leader_sends_each_client_away_once() {
+fn a_former_leader_redirects_each_client_once() {
     let _exclusive = lock_exclusive();
     let fleet = &plan("early-relocation").started(3);
     let old = early_leader(fleet).0;
@@ -414,7 +414,7 @@ fn a_former_leader_sends_each_client_away_once() {
 /// Regression: a client of a Unix socket was taken for a cluster client on the loopback address.
 #[test]
 #[ignore = "holds an election; .ci/run runs it"]
-fn a_client_of_a_unix_socket_is_not_sent_away() {
+fn a_client_of_a_unix_socket_is_not_redirected() {
     let _exclusive = lock_exclusive();
     // The path of a socket must be short.
     let sockets = Directory(format!("/tmp/tollkeeper-early-{}", std::process::id()).into());

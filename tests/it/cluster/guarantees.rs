@@ -169,7 +169,7 @@ fn three_nodes_enforce_limits_together() {
 
 /// Charges that were answered survive a kill of the leader, and a kill of all nodes.
 #[test]
-fn answered_charges_survive_kills() {
+fn acknowledged_charges_survive_kills() {
     let _exclusive = lock_exclusive();
     let mut fleet = Fleet::plan("cluster-kill", POLICY, 3).started(3);
     let (mut charged, mut unknown) = (0, 0);
@@ -416,7 +416,7 @@ fn throttle(address: &str, key: &str) -> Vec<i64> {
 /// A check with NO_FORWARD is decided only by the leader. Other nodes name the leader and charge
 /// nothing.
 #[test]
-fn a_check_with_no_forward_is_told_who_leads() {
+fn a_check_with_no_forward_learns_the_leader() {
     let fleet =
         Fleet::plan("cluster-no-forward", POLICY, 3).with_long_election_timeout().started(3);
     let leader = fleet.leader();

@@ -257,7 +257,7 @@ fn sigterm_ends_a_node_at_any_moment_of_its_removal() {
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn a_node_sets_its_damaged_log_aside_and_comes_back_without_a_command() {
+fn a_node_sets_its_damaged_log_aside_and_rejoins_without_a_command() {
     let mut site = Site::begin("lifecycle-damaged", 3, &["--self-replace"]);
     site.spend(2, "ann");
     site.plant_foreign_files(2);

@@ -96,7 +96,7 @@ pub(crate) fn await_no_deferred_writes(node: &Daemon) {
 
 /// Regression: every request passed.
 #[test]
-fn a_node_that_is_alone_goes_on_from_its_counters_and_charges_afterwards() {
+fn a_partitioned_node_continues_from_its_counters_and_charges_afterwards() {
     let mut fleet = pair("outages-alone", &["--election-timeout=1s"]);
     for (user, check) in FRONTENDS {
         assert_eq!(check(fleet.node(0), "/calls", user), (true, false), "{user}");
@@ -128,7 +128,7 @@ fn a_node_that_is_alone_goes_on_from_its_counters_and_charges_afterwards() {
 /// Regression: the log's counter was cleared, but the private one locked the user out in the next outage.
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn a_good_login_clears_private_counters_at_all_nodes() {
+fn a_good_login_clears_local_fallback_counters_at_all_nodes() {
     let mut fleet = pair("outages-login", &["--election-timeout=1s"]);
     let passed = |node: &Daemon, user| (0..5).filter(|_| by_json(node, "/login", user).0).count();
     let report_good = |node: &Daemon, user: &str| {

@@ -129,11 +129,11 @@ fn await_more(allows: &AtomicU64) {
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn a_leader_without_a_majority_answers_in_time() {
+fn a_leader_without_a_quorum_responds_in_time() {
     test_lost_majority("quorum-leader", true);
 }
 
 #[test]
-fn a_follower_without_any_other_node_answers_in_time() {
+fn a_follower_without_any_other_node_responds_in_time() {
     test_lost_majority("quorum-follower", false);
 }

@@ -164,7 +164,7 @@ fn a_node_with_an_older_or_empty_disk_takes_no_part_and_raises_an_alarm() {
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn a_clone_is_refused_and_named_and_the_true_node_goes_on() {
+fn a_clone_is_refused_and_named_and_the_true_node_continues() {
     let fleet = begin("repair-clone", 1);
     spend(&fleet, "ann");
     fleet.node(2).pause();
@@ -218,7 +218,7 @@ fn a_policy_that_the_smallest_member_has_no_memory_for_is_refused() {
 }
 
 #[test]
-fn a_single_node_keeps_an_applied_policy_until_its_own_files_change() {
+fn a_standalone_node_keeps_an_applied_policy_until_its_own_files_change() {
     let directory = Directory::new("repair-apply");
     let (own, data) = (directory.write("own.toml", POLICY), directory.0.join("data"));
     let start = || serve_policy(&own, &["--data", data.to_str().unwrap()]);
@@ -323,7 +323,7 @@ fn a_cleanup_of_a_long_log_finishes_and_a_failure_on_it_names_the_key() {
 }
 
 #[test]
-fn a_connection_that_ends_early_is_no_trouble_with_certificates() {
+fn a_connection_that_ends_early_is_no_problem_with_certificates() {
     let directory = Directory::new("repair-tls");
     for arguments in [&["cert", "ca"][..], &["cert", "node", "--cluster", "test", "1=127.0.0.1"]] {
         run(command(arguments).current_dir(&directory.0)).assert_success();

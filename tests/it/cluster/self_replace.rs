@@ -48,7 +48,7 @@ fn left(fleet: &Fleet, node: usize, verb: &str) -> u64 {
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn an_empty_node_comes_back_with_its_certificate_again_and_again() {
+fn an_empty_node_rejoins_with_its_certificate_again_and_again() {
     let mut fleet = three("seats-lost");
     fleet.init(3);
     let before = left(&fleet, 0, "check");

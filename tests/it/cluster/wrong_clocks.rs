@@ -130,7 +130,7 @@ fn clocks_that_are_all_wrong_for_a_moment_grant_no_quota_twice() {
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn a_calendar_that_is_ahead_stands_still_until_it_is_repaired() {
+fn a_calendar_that_is_ahead_is_paused_until_it_is_repaired() {
     let Some(mut world) = World::begin("clocks-repair", [25 * HOUR; 3]) else { return };
     assert!(world.check(0, "/day").0);
     world.set_clocks([0; 3]);
@@ -159,7 +159,7 @@ fn a_calendar_that_is_ahead_stands_still_until_it_is_repaired() {
 /// used up. And a restart with an earlier clock granted windows again.
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn a_single_node_follows_a_step_and_can_be_repaired_if_that_was_wrong() {
+fn a_standalone_node_follows_a_step_and_can_be_repaired_if_that_was_wrong() {
     let policy =
         format!("{POLICY}[api.slow.limit]\nall = {{ per = [\"user\"], bucket = \"1/day\" }}");
     let mut machine = Fleet::plan("clocks-alone", &policy, 1);

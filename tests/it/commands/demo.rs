@@ -175,7 +175,7 @@ fn demos_run_side_by_side_and_no_signal_leaves_a_node_or_a_file() {
 }
 
 #[test]
-fn the_customers_and_the_lines_to_paste_fit_the_users_policy() {
+fn the_customers_and_the_example_commands_fit_the_users_policy() {
     let directory = Directory::new("demo-policy-file");
     let policy = "schema = 1
         [api.blog]

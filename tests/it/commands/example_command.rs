@@ -56,7 +56,7 @@ impl Drop for InTerminal {
 }
 
 #[test]
-fn only_a_terminal_with_the_built_in_policy_gets_a_line_to_paste_and_it_works() {
+fn only_a_terminal_with_the_built_in_policy_gets_an_example_command_and_it_works() {
     if !command_for("script", ["--version"]).output().is_ok_and(|output| output.status.success()) {
         return report_skipped("`script` of util-linux is not installed");
     }

@@ -65,7 +65,7 @@ fn one_answer_has_all_nodes_and_its_hashes_stand_for_secret_keys() {
 }
 
 #[test]
-fn a_principal_sees_only_its_apis_and_names_need_the_right_admin() {
+fn a_principal_sees_only_its_apis_and_names_need_the_admin_permission() {
     let directory = Directory::new("top-rights");
     let (policy, admin) =
         (directory.write("p.toml", POLICY), directory.write("token", "the-token-of-the-admin"));

@@ -156,7 +156,7 @@ fn the_version_rises_only_with_what_406ee3e_cannot_read() {
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn format_3_takes_backups_and_opens_all_or_refuses_by_the_version() {
+fn format_3_takes_backups_and_loads_all_or_refuses_by_the_version() {
     let Some(old) = binary_of_format(3) else { return };
     for (case, format) in CASES {
         let Stored { directory, data, backup } = store("going-back-old", case, &old);
@@ -182,31 +182,31 @@ fn format_3_takes_backups_and_opens_all_or_refuses_by_the_version() {
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn format_4_takes_backups_restores_them_and_opens_all() {
+fn format_4_takes_backups_restores_them_and_loads_all() {
     assert_opens_all(4);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn format_5_takes_backups_restores_them_and_opens_all() {
+fn format_5_takes_backups_restores_them_and_loads_all() {
     assert_opens_all(5);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn format_6_takes_backups_restores_them_and_opens_all() {
+fn format_6_takes_backups_restores_them_and_loads_all() {
     assert_opens_all(6);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn format_7_takes_backups_restores_them_and_opens_all() {
+fn format_7_takes_backups_restores_them_and_loads_all() {
     assert_opens_all(7);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
-fn format_8_takes_backups_restores_them_and_opens_all() {
+fn format_8_takes_backups_restores_them_and_loads_all() {
     assert_opens_all(8);
 }
 
@@ -246,13 +246,13 @@ fn format_6_refuses_holds_and_grants_by_the_version_and_changes_nothing() {
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn format_7_opens_holds_and_grants_and_restores_them() {
+fn format_7_loads_holds_and_grants_and_restores_them() {
     assert_opens_holds_and_grants(7);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
-fn format_8_opens_holds_and_grants_and_restores_them() {
+fn format_8_loads_holds_and_grants_and_restores_them() {
     assert_opens_holds_and_grants(8);
 }
 

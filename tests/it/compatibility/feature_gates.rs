@@ -288,13 +288,13 @@ fn one_node_down_blocks_no_feature() {
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn beside_format_3_a_cluster_takes_exactly_what_that_release_knows() {
+fn beside_format_3_a_cluster_accepts_exactly_what_that_release_knows() {
     takes_exactly_what_is_known(3);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn beside_format_4_a_cluster_takes_exactly_what_that_release_knows() {
+fn beside_format_4_a_cluster_accepts_exactly_what_that_release_knows() {
     takes_exactly_what_is_known(4);
 }
 
@@ -328,7 +328,7 @@ fn assert_requires_upgrade(fleet: &Fleet, features: &[Use]) {
 /// The release leads, so it must read each change as this build has written it.
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn beside_format_6_a_cluster_takes_exactly_what_that_release_knows() {
+fn beside_format_6_a_cluster_accepts_exactly_what_that_release_knows() {
     let Some(old) = binary_of_format(6) else { return };
     let mut fleet = start_beside("features-6", &old);
     assert_table_is_true(&fleet, &old, 6);
@@ -350,7 +350,7 @@ fn beside_format_6_a_cluster_takes_exactly_what_that_release_knows() {
 /// must wait for the upgrade of its node.
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn beside_format_7_a_cluster_takes_exactly_what_that_release_knows() {
+fn beside_format_7_a_cluster_accepts_exactly_what_that_release_knows() {
     let Some(old) = binary_of_format(7) else { return };
     let mut fleet = start_beside("features-7", &old);
     assert_table_is_true(&fleet, &old, 7);

@@ -207,7 +207,7 @@ fn a_diff_has_the_old_fields_beside_the_new_ones() {
 }
 
 #[test]
-fn a_cluster_takes_and_answers_the_old_fields() {
+fn a_cluster_accepts_and_returns_the_old_fields() {
     let fleet = Fleet::plan("old-cluster", POLICY, 1).started(1);
     let node = fleet.leader();
     let response = fleet

@@ -33,37 +33,37 @@ const LONG: usize = 40_000;
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_single_node_keeps_the_counts_of_format_3() {
+fn a_standalone_node_keeps_the_counts_of_format_3() {
     upgrade_single_node(3);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_single_node_keeps_the_counts_of_format_4() {
+fn a_standalone_node_keeps_the_counts_of_format_4() {
     upgrade_single_node(4);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_single_node_keeps_the_counts_of_format_5() {
+fn a_standalone_node_keeps_the_counts_of_format_5() {
     upgrade_single_node(5);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_single_node_keeps_the_counts_of_format_6() {
+fn a_standalone_node_keeps_the_counts_of_format_6() {
     upgrade_single_node(6);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_single_node_keeps_the_counts_of_format_7() {
+fn a_standalone_node_keeps_the_counts_of_format_7() {
     upgrade_single_node(7);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
-fn a_single_node_keeps_the_counts_of_format_8() {
+fn a_standalone_node_keeps_the_counts_of_format_8() {
     upgrade_single_node(8);
 }
 

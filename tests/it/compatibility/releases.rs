@@ -337,7 +337,7 @@ fn inspect(data: &str, more: &[&str]) -> Value {
 }
 
 #[test]
-fn a_single_node_of_each_release_opens_whole() {
+fn a_standalone_node_of_each_release_loads_completely() {
     // The first release needs an upgrade, and the last one has all kinds of state.
     let [first, .., last] = RELEASES;
     for (release, _) in tiered(vec![first, last], RELEASES.to_vec(), RELEASES.to_vec()) {
@@ -352,7 +352,7 @@ fn a_single_node_of_each_release_opens_whole() {
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn a_cluster_of_each_release_opens_whole() {
+fn a_cluster_of_each_release_loads_completely() {
     RELEASES
         .iter()
         .for_each(|(release, _)| Stored::for_release(release, "cluster").assert_cluster());
@@ -386,7 +386,7 @@ fn backups_and_snapshots_of_each_release_are_restored() {
 }
 
 #[test]
-fn the_notices_that_a_release_could_not_deliver_are_delivered() {
+fn the_webhook_events_that_a_release_could_not_deliver_are_delivered() {
     for release in [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH] {
         let stored = Stored::for_release(release, "notices");
         let mut serve = stored.serve_command("single");
@@ -405,7 +405,7 @@ fn the_notices_that_a_release_could_not_deliver_are_delivered() {
 
 /// Such a snapshot has neither the policy nor overrides and identities.
 #[test]
-fn the_snapshot_of_a_single_node_of_the_first_release_restores_its_counters() {
+fn the_snapshot_of_a_standalone_node_of_the_first_release_restores_its_counters() {
     let stored = Stored::for_release(FIRST, "counters");
     let (file, data) = (stored.path("single/000000000002.snap"), stored.path("new"));
     let restore = ["restore", &file, "--data", &data];
@@ -466,7 +466,7 @@ fn what_cannot_be_upgraded_stays_as_it_is() {
 /// and so on until it gets past the upgrade.
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn an_upgrade_that_is_killed_at_any_step_goes_on_at_the_next_start() {
+fn an_upgrade_that_is_killed_at_any_step_continues_at_the_next_start() {
     let traces = Command::new("strace").args(["-o", "/dev/null", "true"]).status();
     if !traces.is_ok_and(|status| status.success()) {
         return report_skipped("strace is not installed, or not permitted");

@@ -281,7 +281,7 @@ fn an_imported_policy_is_refused_until_the_last_node_is_upgraded() {
 /// unknown bit, in its log and in a snapshot.
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn all_rights_can_be_given_during_an_upgrade_and_scripts_alone_after_it() {
+fn all_permissions_can_be_given_during_an_upgrade_and_scripts_alone_after_it() {
     let Some(old) = binary_of_format(3) else { return };
     let mut fleet = Fleet::plan("upgrade-rights", POLICY, 3);
     fleet.binaries[2].clone_from(&old);

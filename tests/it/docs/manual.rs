@@ -324,7 +324,7 @@ fn leads_somewhere(from: &str, link: &str) -> bool {
 }
 
 #[test]
-fn every_link_leads_somewhere() {
+fn every_link_resolves() {
     let mut broken = Vec::new();
     for (file, text) in text_files() {
         if file.ends_with(".md") {
@@ -382,7 +382,7 @@ fn the_first_pages_stay_short() {
 /// The alerts, messages and packages of 4a8c29b have these links, except that the OpenAPI files of
 /// 0.4.0 and 0.5.0 link to `reference/credits.md`. Later releases also have the listed links.
 #[test]
-fn the_links_of_releases_still_lead_somewhere() {
+fn the_links_of_releases_still_resolve() {
     let links = "cluster.md#alarms cluster.md#clocks cluster.md#something-is-wrong cluster.md#status \
         cluster.md#when-a-majority-is-lost deploy.md memory.md metrics.md#alerts node.md#a-full-disk \
         node.md#callers-that-get-no-decision node.md#certificates node.md#counters \

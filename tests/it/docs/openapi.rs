@@ -232,7 +232,7 @@ fn the_openapi_page_describes_what_the_server_does() {
 }
 
 #[test]
-fn the_page_describes_the_admin_port_of_a_single_node() {
+fn the_page_describes_the_admin_port_of_a_standalone_node() {
     let (page, directory) = (page(), Directory::new("openapi-alone"));
     let daemon = serve_examples(&directory);
     // Denials, so that the reports have offenders and a missing attribute.
@@ -335,7 +335,7 @@ fn the_page_describes_the_routes_of_a_cluster() {
 /// A principal with only the rights that the page names may use a route. One that lacks any of
 /// them may not, even with all other rights.
 #[test]
-fn the_page_names_the_rights_of_each_route() {
+fn the_page_names_the_permissions_of_each_route() {
     const RIGHTS: [&str; 7] = ["check", "peek", "inline", "permits", "adjust", "credits", "admin"];
     let (page, directory) = (page(), Directory::new("openapi-rights"));
     let daemon = serve_examples(&directory);

@@ -645,7 +645,7 @@ fn an_invalid_item_of_a_batch_does_not_affect_the_others() {
 }
 
 #[test]
-fn random_bytes_get_answers_or_a_closed_connection() {
+fn random_bytes_get_responses_or_a_closed_connection() {
     let _exclusive = lock_exclusive();
     const SEED: u64 = 20_260_101;
     let daemon = Daemon::start();

@@ -114,7 +114,7 @@ fn a_silent_connection_does_not_delay_the_exit() {
 /// Regression: a check with a deadline of 50 ms was charged after the process had been paused for
 /// 600 ms, because the server counted from when it read the bytes.
 #[test]
-fn a_check_that_waited_while_the_server_stood_still_is_not_charged() {
+fn a_check_that_waited_while_the_server_was_paused_is_not_charged() {
     let daemon = Daemon::start();
     let mut stream = connect(&daemon);
     let mut bytes = Vec::new();

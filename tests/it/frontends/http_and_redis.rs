@@ -356,7 +356,7 @@ fn a_refusal_waits_for_the_end_of_the_head() {
 }
 
 #[test]
-fn an_oversized_head_over_http2_gets_431_and_its_connection_goes_on() {
+fn an_oversized_head_over_http2_gets_431_and_its_connection_continues() {
     let daemon = serve(&[]);
     crate::security::tls::block_on(async {
         let stream = tokio::net::TcpStream::connect(daemon.http()).await.unwrap();

@@ -326,7 +326,7 @@ fn idle_connections_leave_descriptors_for_files_probes_and_other_ports() {
 
 /// Something else than a client may use the descriptors up.
 #[test]
-fn a_port_that_cannot_accept_says_so_and_goes_on() {
+fn a_port_that_cannot_accept_says_so_and_continues() {
     use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
     let daemon = StartingDaemon::new(&PORTS).wait_ready();
@@ -400,7 +400,7 @@ fn a_webhook_without_ca_certificates_is_warned_about() {
 
 /// Regression: the host was empty, and Spring Boot missed a field and reported the server as down.
 #[test]
-fn a_single_node_on_all_addresses_names_the_one_that_was_dialled() {
+fn a_standalone_node_on_all_addresses_names_the_one_that_was_dialled() {
     let daemon = Daemon::start_with(&["--resp", "0.0.0.0:0", "--insecure", "resp"]);
     for host in [[127, 0, 0, 1], [127, 0, 0, 5]] {
         let address = SocketAddr::from((host, daemon.address_for("resp").port()));

@@ -71,7 +71,7 @@ fn a_pipeline_that_is_too_long_is_named_as_the_cause() {
 }
 
 #[tokio::test]
-async fn all_protocols_answer_and_a_stop_removes_the_files() {
+async fn all_protocols_respond_and_a_stop_removes_the_files() {
     let directory = directory("all");
     let flags =
         "--listen 127.0.0.1:0,unix:DIR/b --resp unix://DIR/r --http unix:DIR/h --rls unix:DIR/e";

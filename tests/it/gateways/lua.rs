@@ -82,7 +82,7 @@ fn a_long_path_matches_its_route() {
 
 #[test]
 #[ignore = "needs a gateway; .ci/run runs it"]
-fn a_node_that_never_answers_is_passed_over() {
+fn a_node_that_never_responds_is_skipped() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = silent.local_addr().unwrap().port();
     let nodes = format!("nodes = {{ {{ host = \"127.0.0.1\", port = {port} }},");
@@ -114,7 +114,7 @@ fn the_client_stays_with_a_node_that_has_no_capacity() {
 /// Regression: a failed login went uncounted if its check had got no answer.
 #[test]
 #[ignore = "needs a gateway; .ci/run runs it"]
-fn a_request_that_passed_without_an_answer_is_reported() {
+fn a_request_that_passed_without_a_response_is_reported() {
     let directory = Directory::new("lua-unanswered");
     let (node, nodes) = first_node(&directory, "bucket = '1/day', charge = 'reported'");
     let unanswered =
@@ -132,7 +132,7 @@ fn a_request_that_passed_without_an_answer_is_reported() {
 /// Without a decision the requests pass, so the node has seen none of them.
 #[test]
 #[ignore = "needs a gateway; .ci/run runs it"]
-fn a_node_with_another_name_in_its_certificate_is_not_asked() {
+fn a_node_with_another_name_in_its_certificate_is_not_queried() {
     let changes = [
         ("name = \"tollkeeper\"", "name = \"other\""),
         ("host tollkeeper", "host other"),

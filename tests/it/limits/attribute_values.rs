@@ -88,7 +88,7 @@ fn long_values_are_counted_and_longer_ones_denied() {
 }
 
 #[test]
-fn a_glob_that_misses_the_usual_spelling_gets_a_warning() {
+fn a_glob_that_misses_the_common_spelling_gets_a_warning() {
     let directory = Directory::new("globs");
     let usual = ["2001:db8:*", "2001:db8:0:*", "10.0.*", "10.0*"].map(|glob| (glob, false));
     let unusual = ["2001:DB8:*", "2001:0db8:*", "::ffff:10.*", "[2001:*"].map(|glob| (glob, true));
@@ -183,7 +183,7 @@ fn one_address_is_one_subject(one: &Daemon, other: &Daemon, sync: impl Fn()) {
 }
 
 #[test]
-fn an_address_is_one_subject_at_a_single_node() {
+fn an_address_is_one_subject_at_a_standalone_node() {
     let directory = Directory::new("one-subject");
     let daemon = serve_policy(&directory.write("a.toml", ACCOUNTS), &[]);
     one_address_is_one_subject(&daemon, &daemon, || ());
@@ -203,7 +203,7 @@ fn an_address_is_one_subject_in_a_cluster() {
 
 /// With plain keys an address is stored as it is typed, which is how 406ee3e stores all of them.
 #[test]
-fn records_with_an_unusual_spelling_hold_and_can_be_replaced_and_removed() {
+fn records_with_an_uncommon_spelling_hold_and_can_be_replaced_and_removed() {
     let directory = Directory::new("stored-spellings");
     let data = directory.0.join("data");
     let serve = |policy: &str| {

@@ -84,7 +84,7 @@ fn the_hundred_and_twenty_first_image_is_denied_as_the_page_says() {
 }
 
 #[test]
-fn the_json_fields_of_an_answer_have_a_fixed_order() {
+fn the_json_fields_of_a_response_have_a_fixed_order() {
     let daemon = Daemon::start();
     let output = check(&daemon, IMAGES, "t", &[]);
     let keys =
@@ -181,7 +181,7 @@ fn the_ready_line_names_the_policy() {
 
 /// `bench` sends plain checks of a class. They take a shortcut, which keeps only the team.
 #[test]
-fn offenders_have_names_on_a_single_node_and_in_a_cluster() {
+fn offenders_have_names_on_a_standalone_node_and_in_a_cluster() {
     let fleet = Fleet::plan("media-names", tollkeeper::policy::BUILT_IN.text, 1).started(1);
     for daemon in [&Daemon::start(), fleet.node(0)] {
         let load = ["--class=images_post", "--keys=1", "--connections=1", "--requests=400"];

@@ -92,7 +92,7 @@ fn only_a_caller_that_can_wait_gets_a_delay() {
 }
 
 #[test]
-fn an_answer_is_held_only_as_long_as_the_gateway_waits() {
+fn a_response_is_held_only_as_long_as_the_gateway_waits() {
     let directory = Directory::new("delay-held");
     let daemon = serve(&directory, &["--http-hold", "1min"]);
     let mut envoy = grpc_client::Client::connect(&daemon);
@@ -112,7 +112,7 @@ fn an_answer_is_held_only_as_long_as_the_gateway_waits() {
 }
 
 #[test]
-fn held_answers_are_bounded_and_denied_if_the_node_stops() {
+fn held_responses_are_bounded_and_denied_if_the_node_stops() {
     let directory = Directory::new("delay-bound");
     let daemon = serve(&directory, &["--http-hold", "10min", "--max-connections", "7"]);
     assert_eq!(authorize(&daemon, "slow").status, 200);
@@ -161,7 +161,7 @@ fn one_key_leaves_places_for_other_keys_and_apis() {
 }
 
 #[test]
-fn a_node_that_stops_releases_the_permit_of_a_held_answer() {
+fn a_node_that_stops_releases_the_permit_of_a_held_response() {
     let directory = Directory::new("delay-permit");
     let data = directory.0.join("data");
     let flags = ["--http-hold", "10min", "--data", data.to_str().unwrap()];

@@ -76,7 +76,7 @@ fn a_permit_is_renewed_over_http() {
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn without_a_majority_a_release_over_http_says_that_it_failed() {
+fn without_a_quorum_a_release_over_http_says_that_it_failed() {
     let mut fleet = Fleet::plan("permits-quorum", POLICY, 3);
     fleet.flags = vec!["--http".into(), "127.0.0.1:0".into()];
     fleet.init(3);

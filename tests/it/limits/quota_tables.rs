@@ -42,7 +42,7 @@ fn usage(daemon: &Daemon, subject: &str) -> Value {
 }
 
 #[test]
-fn operators_name_the_counter_of_an_entry_and_it_outlasts_other_entries() {
+fn operators_name_the_counter_of_an_entry_and_it_outlives_other_entries() {
     let directory = Directory::new("families");
     let daemon = Daemon::start_with(&["--policy", &directory.write("llm.toml", POLICY)]);
     let decisions = ["opus-3", "opus-4", "opus-5", "haiku-4"];

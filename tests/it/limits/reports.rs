@@ -22,7 +22,7 @@ fn login(daemon: &Daemon, client: &str) -> (i32, String) {
 }
 
 #[test]
-fn every_frontend_takes_reports_and_the_policy_counts_the_failures() {
+fn every_frontend_accepts_reports_and_the_policy_counts_the_failures() {
     let directory = Directory::new("reports");
     let policy = directory.write("policy.toml", POLICY);
     let daemon =

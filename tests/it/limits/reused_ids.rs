@@ -50,20 +50,20 @@ const NEW: &str = "api.new.limit.l = { per = ['user'], calendar = '9/day', keep 
 /// Regression: after 4,095 names of limits, a cluster refused new ones for good.
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn a_new_limit_inherits_nothing_with_its_number() {
+fn a_new_limit_inherits_nothing_with_its_id() {
     reuse_numbers("numbers", binary());
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn numbers_that_format_7_has_reused_survive_an_upgrade() {
+fn limit_ids_that_format_7_has_reused_survive_an_upgrade() {
     let Some(old) = binary_of_format(7) else { return };
     reuse_numbers("numbers-7", &old);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
-fn numbers_that_format_8_has_reused_survive_an_upgrade() {
+fn limit_ids_that_format_8_has_reused_survive_an_upgrade() {
     let Some(old) = binary_of_format(8) else { return };
     reuse_numbers("numbers-8", &old);
 }
@@ -114,7 +114,7 @@ fn reuse_numbers(name: &str, first_binary: &str) {
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_cluster_that_has_run_out_takes_new_limits_once_it_is_upgraded() {
+fn a_cluster_that_has_run_out_accepts_new_limits_once_it_is_upgraded() {
     let Some(old) = binary_of_format(6) else { return };
     let mut fleet =
         Fleet::plan("numbers-upgrade", &policy(&[], 4095), 3).with_long_election_timeout();

@@ -121,7 +121,7 @@ fn pair(name: &str, election_timeout: &str) -> Fleet {
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn local_answers_are_shown_and_their_units_are_accounted_for() {
+fn local_decisions_are_shown_and_their_units_are_accounted_for() {
     let mut fleet = pair("signals-local", "1s");
     let metric = |fleet: &Fleet, name: &str| fleet.node(0).metric(&format!("tollkeeper_{name}"));
     fleet.wait_for("a check is exact", |fleet| {
@@ -175,7 +175,7 @@ fn callers_that_leave_a_busy_node_are_counted_unless_they_lose_no_decision() {
 }
 
 #[test]
-fn callers_that_give_up_on_the_log_are_counted() {
+fn callers_that_time_out_on_the_log_are_counted() {
     let fleet = pair("signals-log", "10s");
     let (leader, follower) = (fleet.node(fleet.leader()), fleet.node(1 - fleet.leader()));
     let (mut leaving, mut staying) = (greeted(leader), greeted(leader));
@@ -198,7 +198,7 @@ fn callers_that_give_up_on_the_log_are_counted() {
 }
 
 #[test]
-fn a_caller_that_leaves_while_its_answer_is_held_has_lost_no_decision() {
+fn a_caller_that_leaves_while_its_response_is_held_has_lost_no_decision() {
     let directory = Directory::new("signals-held");
     let daemon = serve_policy(&directory.write("policy.toml", POLICY), &["--http-hold", "10min"]);
     let allowed = || daemon.metric(r#"tollkeeper_checks_total{api="queue",decision="allow"}"#);
@@ -312,7 +312,7 @@ fn an_api_whose_requests_match_no_limit_has_an_alarm_until_one_does() {
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn a_chain_is_switched_off_with_its_first_limit() {
+fn a_chain_is_disabled_with_its_first_limit() {
     let directory = Directory::new("signals-chain");
     let daemon = serve_policy(&directory.write("policy.toml", POLICY), &[]);
     let alarm = || api_alarm(&daemon, "paid", "switched_off");

@@ -75,7 +75,7 @@ fn slowest_answer(servers: &[SocketAddr], load: impl FnOnce()) -> Duration {
 
 /// Regression: a policy of 217 kB stopped all answers for 10.8 seconds.
 #[test]
-fn a_node_answers_while_it_loads_a_large_policy() {
+fn a_node_responds_while_it_loads_a_large_policy() {
     let _exclusive = lock_exclusive();
     let directory = Directory::new("large-policy");
     let path = directory.write("policy.toml", SHOP);
@@ -91,7 +91,7 @@ fn a_node_answers_while_it_loads_a_large_policy() {
 /// meanwhile.
 #[test]
 #[ignore = "slow; .ci/long runs it"]
-fn a_cluster_answers_while_it_loads_a_large_policy() {
+fn a_cluster_responds_while_it_loads_a_large_policy() {
     let _exclusive = lock_exclusive();
     let fleet = Fleet::plan("large-policy-cluster", SHOP, 3).started(3);
     let servers: Vec<SocketAddr> =

@@ -106,7 +106,7 @@ fn structured_fields_stay_valid_with_huge_quotas_and_many_limits() {
 }
 
 #[test]
-fn the_text_of_others_is_shown_with_escapes_and_keeps_its_value() {
+fn untrusted_text_is_shown_with_escapes_and_keeps_its_value() {
     let (hidden, ordinary) = ("\u{202e}\u{2028}\u{9b}\u{7f}\u{200b}\u{e0041}", "नमस्ते👩\u{200d}💻");
     let text = format!("a{hidden}b{ordinary}");
     let directory = Directory::new("hidden-text");

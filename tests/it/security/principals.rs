@@ -208,7 +208,7 @@ impl Server {
 
 /// Tries each request with each principal, and prints the table.
 #[test]
-fn each_principal_may_do_what_its_rights_say_at_every_frontend() {
+fn each_principal_may_do_what_its_permissions_say_at_every_frontend() {
     let server = Server::start("principals", &[]);
     let tokens = PEOPLE.map(|(name, rights)| match name {
         "nobody" => String::new(),
@@ -239,7 +239,7 @@ fn each_principal_may_do_what_its_rights_say_at_every_frontend() {
 }
 
 #[test]
-fn principals_survive_a_restart_and_lose_their_rights_at_once() {
+fn principals_survive_a_restart_and_lose_their_permissions_at_once() {
     let directory = Directory::new("principals-kept");
     let data = directory.0.join("data");
     let data = ["--data", data.to_str().unwrap()];
@@ -438,7 +438,7 @@ fn a_load_can_show_its_token() {
 }
 
 #[test]
-fn a_certificate_has_the_rights_of_the_principal_with_its_name() {
+fn a_certificate_has_the_permissions_of_the_principal_with_its_name() {
     let certs = Certificates::new("principals-certificates");
     certs.generate(&["client", "eve"]);
     let server = Server::start("principals-named", &["--tls", &certs.path("node")]);

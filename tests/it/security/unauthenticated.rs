@@ -16,7 +16,7 @@ const JSON: &str = "content-type: application/json";
 /// Regression: clients that sent half a request kept out health probes, so an orchestrator restarted
 /// a healthy node.
 #[test]
-fn a_probe_gets_an_answer_however_many_clients_send_half_a_request() {
+fn a_probe_gets_a_response_however_many_clients_send_half_a_request() {
     let daemon = Daemon::start();
     let halves = [
         String::new(),
@@ -116,7 +116,7 @@ fn secrets_that_other_users_can_read_are_reported() {
 /// Regression: `override list` printed what others had written as the reason, and so let them
 /// command the operator's terminal.
 #[test]
-fn text_from_others_cannot_command_the_terminal() {
+fn untrusted_text_cannot_command_the_terminal() {
     let daemon = Daemon::start();
     let set = ["override", "set", "media.*", "*", "shadow", "--reason", "\u{1b}[2J\nfine"];
     assert_eq!(daemon.admin_command(&set).code, 0);

@@ -180,7 +180,7 @@ fn one_node_becomes_three_and_one_again() {
 /// answered before the backup must be there.
 #[test]
 #[allow(clippy::print_stdout, reason = "its figures are worth reading")]
-fn a_backup_has_every_charge_that_was_answered_before() {
+fn a_backup_has_every_charge_that_was_acknowledged_before() {
     let _exclusive = lock_exclusive();
     let mut fleet = Fleet::plan("backup-load", POLICY, 3).started(3);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();

@@ -104,7 +104,7 @@ fn a_node_with_a_full_disk_stops_and_the_others_continue() {
 /// start with its old number. It says what to do instead, and that must work.
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn with_fsync_os_a_node_that_lost_power_needs_a_new_number() {
+fn with_fsync_os_a_node_that_lost_power_needs_a_new_raft_node_id() {
     let mut fleet = Fleet::plan("power-weak", &policy(0), 4).with_flags(&["--fsync", "os"]);
     let boot = |fleet: &Fleet, number: u8| {
         let id = format!("0000000{number}-0000-4000-8000-000000000000\n");

@@ -42,7 +42,7 @@ fn flood_and_count(daemon: &Daemon) {
 }
 
 #[test]
-fn a_flood_at_a_single_node_switches_off_no_other_limit() {
+fn a_flood_at_a_standalone_node_disables_no_other_limit() {
     let directory = Directory::new("full-table");
     let policy = directory.write("policy.toml", POLICY);
     flood_and_count(&Daemon::start_with(&["--policy", &policy, "--max-keys", "200"]));
@@ -50,7 +50,7 @@ fn a_flood_at_a_single_node_switches_off_no_other_limit() {
 
 /// Regression: good logins of a user who had only a private counter added up to a lockout.
 #[test]
-fn a_good_login_clears_a_private_counter() {
+fn a_good_login_clears_a_local_fallback_counter() {
     let directory = Directory::new("full-table-login");
     let policy = "schema = 1\n[api.login.limit]\n\
         user = { per = ['user'], sliding = '3/hour', max_keys = 1, clear = { status = '2*' } }";
@@ -64,7 +64,7 @@ fn a_good_login_clears_a_private_counter() {
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn a_flood_at_a_follower_switches_off_no_other_limit() {
+fn a_flood_at_a_follower_disables_no_other_limit() {
     let fleet = Fleet::plan("full-tables", POLICY, 3)
         .with_flags(&["--max-keys", "200"])
         .with_long_election_timeout()

@@ -54,7 +54,7 @@ fn under_heavy_load_the_log_keeps_to_its_budget() {
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn a_leader_with_a_full_disk_hands_over_and_comes_back_by_itself() {
+fn a_leader_with_a_full_disk_hands_over_and_recovers_automatically() {
     let _exclusive = lock_exclusive();
     let mut fleet = Fleet::plan("disks-full", POLICY, 3);
     if !fleet.mount_small_disks(190) {

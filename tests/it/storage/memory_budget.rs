@@ -39,7 +39,7 @@ fn flood_and_count(daemon: &Daemon) {
 }
 
 #[test]
-fn a_single_node_refuses_new_keys_at_its_budget() {
+fn a_standalone_node_refuses_new_keys_at_its_budget() {
     let directory = Directory::new("budget");
     let policy = directory.write("policy.toml", POLICY);
     let daemon =
@@ -55,7 +55,7 @@ fn a_single_node_refuses_new_keys_at_its_budget() {
 /// Regression: the rings and slots of a flood stayed with the node until it restarted.
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn an_idle_node_gives_back_the_memory_of_a_flood() {
+fn an_idle_node_releases_the_memory_of_a_flood() {
     let directory = Directory::new("budget-shrinks");
     let policy = directory.write("policy.toml", &POLICY.replace("3/day", "3/4s"));
     let daemon = Daemon::start_with(&["--policy", &policy, "--max-memory", "64M"]);

@@ -235,7 +235,7 @@ slow = { on = \"x\", per = [\"account\"], bucket = \"50/day burst 50\" }
 /// A change by an operator that was answered survives a kill. It does not matter whether the latest
 /// snapshot is older than the change, newer, or missing.
 #[test]
-fn operator_changes_that_were_answered_survive_a_kill() {
+fn operator_changes_that_were_acknowledged_survive_a_kill() {
     let mut place = Place::new("by-hand");
     place.policy = place.directory.write("by-hand.toml", OPERATOR);
     let start = || place.start(&["--snapshot-interval", "1h"]);

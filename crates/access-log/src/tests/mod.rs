@@ -337,7 +337,7 @@ fn a_file_without_an_end_is_refused() {
 }
 
 #[test]
-fn a_file_that_is_cut_off_or_damaged_is_not_taken_for_whole() {
+fn a_file_that_is_truncated_or_damaged_is_not_taken_for_whole() {
     let text = format!("{LINE}\n").repeat(3);
     for packer in PACKERS {
         let compressed = packer(text.as_bytes());

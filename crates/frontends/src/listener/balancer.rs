@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn no_worker_starts_that_has_no_connection_or_no_processor() {
+    fn no_worker_starts_that_has_no_connection_or_no_cpu() {
         assert_eq!(Port::new(8, &[2.0]).run(100, 1.0), 1);
         assert_eq!(Port::new(8, &[2.0; 3]).run(100, 1.0), 3);
         assert_eq!(Port { workers_max: 3, ..Port::new(8, &[2.0; 8]) }.run(100, 1.0), 3);

@@ -148,7 +148,7 @@ mod tests {
     /// Each write ends only after a task has slept on the loop, which the writing thread cannot
     /// run.
     #[test]
-    fn tasks_and_timers_go_on_during_a_write_that_stalls() {
+    fn tasks_and_timers_continue_during_a_write_that_stalls() {
         let has_write = Arc::new(AtomicBool::new(false));
         let (began, mut writes) = tokio::sync::mpsc::unbounded_channel();
         let (end, ends) = mpsc::channel();

@@ -42,7 +42,7 @@ mod tests {
     use crate::config::{Config, RawSettings};
 
     #[test]
-    fn sizes_are_read_as_people_write_them() {
+    fn sizes_are_read_in_human_readable_form() {
         for text in
             ["512MB", "512M", "512m", "512 mb", "0.512GB", ".512g", "512_000_000", "512000kB"]
         {

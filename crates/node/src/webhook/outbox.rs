@@ -207,7 +207,7 @@ mod tests {
 
     /// Regression: all notices shared one pause, which each rejected one doubled.
     #[test]
-    fn a_good_notice_does_not_wait_for_rejected_slow_or_hanging_ones() {
+    fn a_good_event_does_not_wait_for_rejected_slow_or_hanging_ones() {
         for failure_nanos in [MS, 90 * MS, SECOND, 5 * SECOND] {
             for (bad, wait) in [(5, 0), (5, 20_000), (300, 0), (5000, 0), (5000, 7000)] {
                 let mut world = World { failure_nanos, ..World::default() };
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn notices_go_in_order_and_each_has_its_own_pauses() {
+    fn webhook_events_go_in_order_and_each_has_its_own_pauses() {
         let mut world = World { failure_nanos: MS, ..World::default() };
         (0..3).for_each(|id| _ = world.add(id));
         world.run(200_000);

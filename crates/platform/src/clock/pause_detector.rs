@@ -108,7 +108,7 @@ mod tests {
 
     /// Regression: a check with a deadline of 50 ms was charged after a pause of 600 ms.
     #[test]
-    fn what_waited_while_the_process_stood_still_is_old() {
+    fn what_waited_while_the_process_was_paused_is_old() {
         let detector = PauseDetector::default();
         assert_eq!(detector.waited_nanos(5_000 * MS), 0);
         for tick in 1..=50 {

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn if_the_clock_comes_back_the_calendar_waits_for_it() {
+    fn if_the_clock_is_corrected_the_calendar_waits_for_it() {
         let mut node = Node::at_noon();
         node.wall += HOUR;
         node.run(10);
@@ -203,7 +203,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_the_clock_does_no_window_goes_back_and_it_is_followed_in_time(
+        fn whatever_the_clock_does_no_window_moves_backwards_and_it_is_followed_in_time(
             steps in prop::collection::vec(
                 (prop_oneof![-90..90_i64, -9_000_000..9_000_000_i64], 1..15_u64), 1..20,
             ),

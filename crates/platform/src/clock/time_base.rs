@@ -162,7 +162,7 @@ mod tests {
         }
 
         #[test]
-        fn time_stands_still_while_the_raw_clock_is_behind(back in 0..10_000_u64) {
+        fn time_is_paused_while_the_raw_clock_is_behind(back in 0..10_000_u64) {
             let mut base = TimeBase::start(Timestamp::from_nanos(1), ClockReading { raw: 10_000, wall: YEAR });
             let before = base.now(10_000);
             prop_assert_eq!(base.now(10_000 - back), before);
@@ -216,7 +216,7 @@ mod tests {
 
     /// A snapshot from another node may have any time.
     #[test]
-    fn time_stands_still_at_its_end() {
+    fn time_is_paused_at_its_end() {
         let end = Now::new(Timestamp::from_nanos(u64::MAX), UtcTime::from_nanos(u64::MAX));
         assert_eq!(TimeBase::from_now(end, 0).now(YEAR), end);
         assert_eq!(Timestamper::resume(end, 0).next_timestamp(YEAR), end);

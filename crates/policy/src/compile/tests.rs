@@ -729,7 +729,7 @@ fn a_total_is_charged_by_the_classes_that_it_counts() {
 }
 
 #[test]
-fn limits_that_name_others_must_exist_and_make_no_circle() {
+fn limits_that_name_others_must_exist_and_make_no_cycle() {
     for (on, expected) in [
         ("'b'", ""),
         ("'c'", "cannot refer to limit `c`, because it refers to other limits itself"),

@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn rights_are_read_as_they_are_written() {
+    fn permissions_are_read_as_they_are_written() {
         for bits in 0..=u8::MAX {
             let Some(permissions) = Permissions::from_bits(bits) else { continue };
             if permissions != Permissions::NONE {

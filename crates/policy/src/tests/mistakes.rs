@@ -254,7 +254,7 @@ fn a_likely_mistake_causes_a_warning() {
 }
 
 #[test]
-fn usual_settings_cause_no_warning() {
+fn common_settings_cause_no_warning() {
     for setting in [
         "on = '/odata/$batch'",
         "on = { auth = 'key', team = 't', state = 'new', status = 'trial' }",

@@ -206,7 +206,7 @@ fn a_text_that_looks_like_a_pattern_gets_the_right_form() {
 }
 
 #[test]
-fn usual_values_get_no_warning() {
+fn common_values_get_no_warning() {
     for on in [
         "['/v1/models:predict', '/v1/models/{model}:countTokens', '/$batch', '/Products(1)', '/c++']",
         "['POST /images', { path = '/images.*' }]",

@@ -149,7 +149,7 @@ credits = { per = ['user'], level = 1, otherwise = 'pool' }
 pool = { per = ['team'], fixed = '1/day' }";
 
 #[test]
-fn a_chain_goes_on_or_ends_as_the_table_says() {
+fn a_chain_continues_or_ends_as_the_table_says() {
     for (overridden, attributes, expected) in [
         (None, "tier=paid team=t", "plan credits pool deny"),
         (None, "tier=free team=t", "credits pool deny deny"),

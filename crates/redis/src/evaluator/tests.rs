@@ -153,7 +153,7 @@ proptest! {
     /// The leader is several records ahead of the log, which loses some. A follower sweeps and
     /// restarts.
     #[test]
-    fn what_a_log_accepts_is_what_a_single_node_would_have_done(
+    fn what_a_log_accepts_is_what_a_standalone_node_would_have_done(
         steps in vec((any_line(), 0_u64..6, 0..20), 20..70),
     ) {
         let (mut leader, mut model) = (Node::new(Evaluator::for_leader(1)), Node::new(Evaluator::standalone()));
@@ -222,7 +222,7 @@ fn a_unit_that_is_too_much_changes_nothing() {
 }
 
 #[test]
-fn a_full_store_refuses_new_keys_and_goes_on_with_the_old_ones() {
+fn a_full_store_refuses_new_keys_and_continues_with_the_old_ones() {
     let mut node = Node { bytes_max: 4000, ..Node::new(Evaluator::standalone()) };
     let stored = (0..)
         .take_while(|key| node.request(&format!("set {key} 9 px 100"), 0) == "+OK\r\n")

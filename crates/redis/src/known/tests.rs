@@ -208,7 +208,7 @@ fn old_values_become_what_the_lua_would_have_stored() {
 }
 
 #[test]
-fn known_scripts_go_on_with_what_others_have_stored() {
+fn known_scripts_continue_with_what_others_have_stored() {
     let node = Node::new(0);
     node.put("text", ValueKind::String, "2.5");
     assert_eq!(node.request("express-read text ,"), "*2 $3 2.5 :60000");

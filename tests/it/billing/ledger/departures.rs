@@ -242,7 +242,7 @@ fn the_gap_of_a_dead_follower_ends_at_its_time_of_death() {
 
 #[test]
 #[ignore = "takes seconds; .ci/run runs it"]
-fn the_last_contact_of_a_dead_leader_outlasts_snapshots_and_restarts() {
+fn the_last_contact_of_a_dead_leader_survives_snapshots_and_restarts() {
     avoid_midnight();
     let mut shop = Shop::start(Shop::plan("ledger-dead-leader"));
     let node = shop.fleet.leader();
@@ -356,7 +356,7 @@ fn long_answers_of_a_node_that_is_lost_without_witnesses_lie_in_its_gap() {
 /// Regression: a node could store neither its deferred writes nor their gap.
 #[test]
 #[ignore = "takes long; .ci/long runs it"]
-fn long_deferred_writes_outlast_a_stop_and_a_crash_on_a_full_disk() {
+fn long_deferred_writes_survive_a_stop_and_a_crash_on_a_full_disk() {
     let mut fleet = Shop::plan("ledger-full");
     if !fleet.mount_small_disks(64) {
         return;

@@ -74,7 +74,7 @@ enum Victim {
 /// Regression: denials were billed, a stop lost local answers, and the rows said `complete`.
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn gateways_without_ids_are_billed_what_they_were_told() {
+fn gateways_without_ids_are_billed_what_was_acknowledged() {
     let Some(site) = Site::start("ledger-gateways", PATIENT) else { return };
     let mut trial = Trial::new(site, CHECKED.map(Work::Check).to_vec());
     trial.round(Fault::PauseOthers, Victim::Leader);
@@ -84,7 +84,7 @@ fn gateways_without_ids_are_billed_what_they_were_told() {
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn callers_who_retry_are_billed_what_they_were_told() {
+fn callers_who_retry_are_billed_what_was_acknowledged() {
     let Some(site) = Site::start("ledger-retries", PATIENT) else { return };
     let mut trial = Trial::new(site, all_work());
     trial.round(Fault::Restart, Victim::Leader);

@@ -73,7 +73,7 @@ impl Customer {
 /// Regression: `off` lost units without a mark, a retry was charged twice, a refund missed its window,
 /// and two monthly exports had the same row.
 #[test]
-fn three_months_are_billed_as_told_and_each_row_is_exported_once() {
+fn three_months_are_billed_as_acknowledged_and_each_row_is_exported_once() {
     for seed in 0..test_effort(1, 10) {
         let directory = Directory::new("ledger-months");
         let mut shop = Shop::open(&directory, seed);

@@ -25,7 +25,7 @@ fn a_clock_that_is_a_day_ahead_moves_no_units_to_tomorrow() {
 /// from its system clock.
 #[test]
 #[ignore = "takes long; .ci/long runs it"]
-fn long_doubts_about_the_clock_outlast_a_stop() {
+fn long_doubts_about_the_clock_survive_a_stop() {
     answer_a_day_ahead("ledger-clock-stop", 1);
 }
 

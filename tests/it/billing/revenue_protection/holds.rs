@@ -167,7 +167,7 @@ keep = '90day'\ncharge.status = ['2*', '304']";
 }
 
 #[test]
-fn a_debt_says_what_it_has_paid_with_and_without_a_majority() {
+fn a_debt_says_what_it_has_paid_with_and_without_a_quorum() {
     let policy = POLICY.replace("split", "charge = 'debt', split");
     let mut fleet = Fleet::plan("holds-debt", &policy, 2)
         .with_flags(&["--http=127.0.0.1:0"])
@@ -188,7 +188,7 @@ fn a_debt_says_what_it_has_paid_with_and_without_a_majority() {
 
 /// Regression: a high estimate made a local answer overage, and so did a cost above the plan's rest.
 #[test]
-fn local_answers_are_billed_by_the_price_list_whatever_is_held() {
+fn local_decisions_are_billed_by_the_price_list_whatever_is_held() {
     let fleet = Fleet::plan("holds-local", POLICY, 2).with_flags(&["--http=127.0.0.1:0"]);
     let mut fleet = fleet.with_long_election_timeout().started(2);
     let id =

@@ -142,7 +142,7 @@ fn a_check_with_the_callers_own_id_uses_the_log_and_is_charged_once() {
 }
 
 #[test]
-fn a_single_node_is_exact_and_loses_nothing_to_shares() {
+fn a_standalone_node_is_exact_and_loses_nothing_to_shares() {
     avoid_midnight();
     let directory = Directory::new("memory-alone");
     let daemon = Daemon::start_with(&["--policy", &directory.write("shop.toml", POLICY)]);

@@ -75,7 +75,7 @@ fn the_applied_policy_in_the_data_of_a_release_stays_until_the_node_gets_files()
 
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
-fn an_applied_policy_outlasts_an_upgrade_and_a_downgrade() {
+fn an_applied_policy_survives_an_upgrade_and_a_downgrade() {
     for old in
         [FOURTH, FIFTH, SIXTH, SEVENTH].map(format_of).into_iter().filter_map(binary_of_format)
     {
@@ -103,7 +103,7 @@ fn an_applied_policy_outlasts_an_upgrade_and_a_downgrade() {
 
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
-fn counters_of_the_built_in_policy_outlast_an_upgrade_and_a_downgrade() {
+fn counters_of_the_built_in_policy_survive_an_upgrade_and_a_downgrade() {
     for old in old_programs() {
         let directory = Directory::new("built-in-counters");
         let began = Instant::now();

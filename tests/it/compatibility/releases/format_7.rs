@@ -169,7 +169,7 @@ fn the_fixtures_have_a_limit_id_epoch() {
 }
 
 #[test]
-fn the_changes_of_the_single_node_have_every_new_credit_order() {
+fn the_changes_of_the_standalone_node_have_every_new_credit_order() {
     let file = read_fixture("single/changes");
     let (mut records, mut credit_changes) = (&file[40..], Vec::new());
     while let Some((header, rest)) = records.split_first_chunk::<64>() {

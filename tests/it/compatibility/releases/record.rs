@@ -45,7 +45,7 @@ const BUSY: u64 = 1_000_000;
 
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
-fn what_a_release_stores_today_opens_whole() {
+fn what_a_release_stores_today_loads_completely() {
     let fixture = std::env::var("TOLLKEEPER_TEST_RECORD").ok();
     for format in fixture.as_deref().map_or((3..=8).collect(), |release| vec![format_of(release)]) {
         let Some(binary) = binary_of_format(format) else { continue };
@@ -64,31 +64,31 @@ fn what_a_release_stores_today_opens_whole() {
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_single_node_goes_back_to_format_4_with_every_kind_of_state() {
+fn a_standalone_node_downgrades_to_format_4_with_every_kind_of_state() {
     downgrade_to(4);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_single_node_goes_back_to_format_5_with_every_kind_of_state() {
+fn a_standalone_node_downgrades_to_format_5_with_every_kind_of_state() {
     downgrade_to(5);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_single_node_goes_back_to_format_6_with_all_but_grants_and_holds() {
+fn a_standalone_node_downgrades_to_format_6_with_all_but_grants_and_holds() {
     downgrade_to(6);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_single_node_goes_back_to_format_7_with_every_kind_of_state() {
+fn a_standalone_node_downgrades_to_format_7_with_every_kind_of_state() {
     downgrade_to(7);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
-fn a_single_node_goes_back_to_format_8_with_every_kind_of_state() {
+fn a_standalone_node_downgrades_to_format_8_with_every_kind_of_state() {
     downgrade_to(8);
 }
 

@@ -63,7 +63,7 @@ const ENDINGS: [Ending; 4] =
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_single_node_bills_once_what_format_6_left_open() {
+fn a_standalone_node_bills_once_what_format_6_left_open() {
     let Some(old) = binary_of_format(6) else { return };
     avoid_midnight();
     let directory = Directory::new("upgrade-holds-single");

@@ -43,7 +43,7 @@ fn await_path(target: &Daemon, path: &str, reporting: &Daemon, decision_path: &s
 }
 
 #[test]
-fn a_single_node_shows_itself_and_no_time_before_it_has_measured_one() {
+fn a_standalone_node_shows_itself_and_no_time_before_it_has_measured_one() {
     let directory = Directory::new("console-alone");
     let daemon = Daemon::start_with(&["--policy", &directory.write("p.toml", POLICY)]);
     assert_eq!(

@@ -102,7 +102,7 @@ async fn impossible_claims_do_not_reach_raft() {
 }
 
 #[test]
-fn an_answer_knows_no_later_vote_of_this_node() {
+fn a_response_knows_no_later_vote_of_this_node() {
     let vote = |term, node_id| Vote { leader_id: LeaderId { term, node_id }, committed: false };
     let sent = vote(7, 1);
     for (found, is_possible) in [

@@ -114,7 +114,7 @@ async fn cut_connections_lose_nothing() {
 }
 
 #[tokio::test]
-async fn a_leader_that_becomes_unresponsive_is_replaced_and_comes_back() {
+async fn a_leader_that_becomes_unresponsive_is_replaced_and_rejoins() {
     let nodes = cluster().await;
     let leader_id = leader(&nodes).await;
     // Disable elections, or another candidate could depose the leader that the test writes to.

@@ -578,7 +578,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(tiered(24, 128, 128)))]
 
     #[test]
-    fn a_cluster_answers_like_a_single_node(
+    fn a_cluster_answers_like_a_standalone_node(
         requests in vec(any_request().prop_map(comparable), 1..40),
         cuts in vec(any::<u16>(), 0..8),
     ) {

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn what_gateways_send_is_usual() {
+    fn what_gateways_send_is_common() {
         for body in [
             r#"{"api":"a","method":"GET","path":"\/x","attributes":{"t":"é","n":7,"f":true}}"#,
             r#" {"cost": 2, "class": "read", "api": "a"} "#,

@@ -291,7 +291,7 @@ fn a_forecast_follows_the_present_rate_or_else_that_of_the_window() {
 }
 
 #[test]
-fn a_notice_has_one_id_for_each_subject_share_and_window() {
+fn a_webhook_event_has_one_id_for_each_subject_share_and_window() {
     let ids = || {
         let webhook_events = WebhookEvents::new(&SEED);
         let queue = webhook_events.subscribe();
@@ -323,7 +323,7 @@ fn a_notice_has_one_id_for_each_subject_share_and_window() {
 }
 
 #[test]
-fn a_notice_that_finds_the_queue_full_comes_with_the_next_request() {
+fn a_webhook_event_that_finds_the_queue_full_comes_with_the_next_request() {
     let webhook_events = WebhookEvents::new(&SEED);
     let queue = webhook_events.subscribe();
     let rounds = [(); 3].map(|()| {

@@ -59,7 +59,7 @@ fn a_repeated_reserve_gets_the_same_reservation_until_it_ends() {
 }
 
 #[test]
-fn an_adjust_with_the_time_of_its_answer_does_not_return_what_has_refilled() {
+fn an_adjust_with_the_time_of_its_response_does_not_return_what_has_refilled() {
     for (has_time, left) in [(true, 1), (false, 3)] {
         let (mut client, check) = client_and_check();
         let charge = |client: &mut TestClient, cost| {

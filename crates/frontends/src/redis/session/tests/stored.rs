@@ -82,7 +82,7 @@ fn what_a_rate_limiter_cannot_do_gets_an_error_that_says_so() {
 }
 
 #[test]
-fn one_read_may_mix_counters_with_buckets_alone_and_in_a_cluster() {
+fn one_read_may_mix_counters_with_buckets_standalone_and_in_a_cluster() {
     for is_clustered in [false, true] {
         let service = fuzz::service(ServiceKind { is_clustered, is_overridden: false }, 50);
         let lines =
@@ -117,7 +117,7 @@ fn select_in_a_transaction_holds_only_if_that_runs() {
 }
 
 #[test]
-fn long_replies_and_long_scripts_keep_their_order_alone_and_in_a_cluster() {
+fn long_replies_and_long_scripts_keep_their_order_standalone_and_in_a_cluster() {
     for is_clustered in [false, true] {
         let service = fuzz::service(ServiceKind { is_clustered, is_overridden: false }, 50);
         let round = "GET big\nINCR k\nPING\nEVAL 'for i = 1, 50000 do end return redis.call(\"incr\", \"k\")' 0\n";
