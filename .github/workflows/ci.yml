@@ -41,7 +41,7 @@ jobs:
         run: apt-get update && apt-get install -y python3-venv
       - uses: actions/setup-node@v5
         with: {node-version: 22}
-      # Threads race here on the real processor.
+      # Threads race here on the real CPU.
       - run: cargo test --locked --package tollkeeper-engine --package tollkeeper-policy
       - if: runner.os == 'Linux'
         run: |

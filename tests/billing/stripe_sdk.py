@@ -24,7 +24,7 @@ def install():
         for command in (venv, [*pip, f"--target={FOLDER / 'packages'}", f"stripe=={VERSION}"]):
             subprocess.run(command, check=True, timeout=INSTALL_SECONDS_MAX)
     except (OSError, subprocess.SubprocessError) as error:
-        print(f"\nSKIPPED the tests with Stripe's SDK, which cannot be had: {error}", file=sys.stderr)
+        print(f"\nSKIPPED the tests with Stripe's SDK, which is unavailable: {error}", file=sys.stderr)
         return False
     (FOLDER / "whole").touch()
     return True
@@ -32,7 +32,7 @@ def install():
 
 def load_sdk(test):
     if not install():
-        test.skipTest("Stripe's SDK cannot be had")
+        test.skipTest("Stripe's SDK is unavailable")
     sys.path.insert(0, str(FOLDER / "packages"))
     importlib.import_module("stripe.params.billing")
     sdk = importlib.import_module("stripe")
