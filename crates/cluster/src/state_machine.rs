@@ -31,9 +31,10 @@ use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
-use tollkeeper_disk::{Format, LastApplied, PendingSnapshot};
+use tollkeeper_disk::{LastApplied, PendingSnapshot};
 use tollkeeper_engine::batch::{CommandBatch, CommandDetails};
 use tollkeeper_engine::billing::totals::to_epoch_secs;
+use tollkeeper_engine::rules::{self, RulesVersion};
 use tollkeeper_engine::shares::ShareBound;
 use tollkeeper_engine::table::{DecisionClock, Table};
 use tollkeeper_engine::time::{Now, UtcTime};
@@ -42,10 +43,6 @@ use tollkeeper_policy::ChangeResult;
 
 use crate::early::EarlyReplies;
 use crate::formats::entry::{Action, EntryData, Malformed, ProposalId, has_batches};
-use crate::formats::versions::{
-    BILLING_APPLY_VERSION, CORRECTIONS_APPLY_VERSION, HOLDS_APPLY_VERSION, UNITS_APPLY_VERSION,
-    WALL_TIME_STEPS_APPLY_VERSION,
-};
 use crate::host::{ChangeRefusal, Clocks, Host};
 use crate::proposals::Proposals;
 use crate::runtime::blocking::run_blocking;
@@ -60,11 +57,12 @@ use crate::types::{
     ApplyResponse, EncodedEntry, LogEntry, LogId, Membership, NodeId, REMOVED_NODES_MAX,
     RemovedNodes, Snapshot, SnapshotFile, SnapshotMeta, TypeConfig,
 };
-use crate::version_gate::active_version;
 use crate::wire;
 
 use share_holder_feed::ShareHolderFeed;
-use snapshots::{NO_SNAPSHOT, RestoredMeta, SnapshotWriter, restore};
+use snapshots::{
+    NO_SNAPSHOT, RestoredMeta, SnapshotWriter, format_for, restore, restored_rules_version,
+};
 
 /// How often to retry the table copy for a `SetClock` entry while a snapshot is being written.
 const COPY_RETRY: Duration = Duration::from_millis(100);
@@ -120,11 +118,8 @@ impl StateMachine {
         storage: SharedStorage,
         removed: Arc<RemovedNodes>,
     ) -> Self {
-        host.state().table().set_keeps_units(false);
+        host.state().reset_rules_version(rules::FIRST);
         host.state().set_share_bound(None);
-        host.state().totals().enable_legacy_rules();
-        host.state().set_holds_enabled(false);
-        host.state().totals().set_format_8(false);
 
         Self {
             host,
@@ -254,26 +249,13 @@ impl StateMachine {
         let RestoredMeta { now, removed, format } = restored;
         self.now = now;
 
-        // Every entry sets these flags from its apply version. Until the next entry, derive them
-        // from the snapshot's format, so that a leader knows that the members were upgraded. Format
-        // 4 implies `UNITS_APPLY_VERSION` (buckets keep their used units when a quota changes),
-        // format 6 `BILLING_APPLY_VERSION`, format 7 `HOLDS_APPLY_VERSION`, and format 8
-        // `CORRECTIONS_APPLY_VERSION`.
-        let table = self.host.state().table();
-        table.set_keeps_units(format >= Some(Format::Four.number()) || table.has_loaded_rates());
-        if format >= Some(Format::Six.number()) {
-            self.host.state().totals().disable_legacy_rules();
-        }
-        if format >= Some(Format::Seven.number()) {
-            self.host.state().set_holds_enabled(true);
-        }
-        if format >= Some(Format::Eight.number()) {
-            self.host.state().totals().set_format_8(true);
-        }
+        // Until the next entry, the snapshot tells a leader how far the members were upgraded.
+        let state = self.host.state();
+        state.apply_rules_version(restored_rules_version(state, format));
 
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        self.set_bound(active_version(&*self.host) >= WALL_TIME_STEPS_APPLY_VERSION);
+        self.set_bound(self.host.state().rules_version() >= rules::WALL_TIME_STEPS);
         self.removed.send_replace(removed);
 
         self.publish_time();
@@ -307,21 +289,15 @@ impl StateMachine {
         }
     }
 
-    /// Switches the state to the semantics of apply version `rules`. Returns whether the share
+    /// Switches the state to the semantics of an entry's apply version. Returns whether the share
     /// bound has changed.
-    fn activate_apply_version(&mut self, rules: u8) -> bool {
+    fn activate_apply_version(&mut self, apply_version: u8) -> bool {
         let state = self.host.state();
-        let has_wall_time_steps = rules >= WALL_TIME_STEPS_APPLY_VERSION;
-        state.table().set_keeps_units(rules >= UNITS_APPLY_VERSION);
-        if rules >= BILLING_APPLY_VERSION {
-            state.totals().disable_legacy_rules();
-        }
-        if rules >= HOLDS_APPLY_VERSION {
-            state.set_holds_enabled(true);
-        }
-        if rules >= CORRECTIONS_APPLY_VERSION {
-            state.totals().set_format_8(true);
-        }
+        let version = RulesVersion::for_apply_version(apply_version);
+        state.apply_rules_version(version);
+
+        // The steps and the bound follow the entry even if the state has a higher version.
+        let has_wall_time_steps = version >= rules::WALL_TIME_STEPS;
         if has_wall_time_steps {
             state.enable_wall_time_steps(self.now.time)
         } else {
@@ -568,12 +544,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
         // The format records the active apply version, even if the contents would fit an older
         // format.
-        let format = match active_version(&*self.host) {
-            CORRECTIONS_APPLY_VERSION.. => Format::Eight,
-            HOLDS_APPLY_VERSION => Format::Seven,
-            BILLING_APPLY_VERSION => Format::Six,
-            rules => Format::four_if(rules >= UNITS_APPLY_VERSION),
-        };
+        let format = format_for(self.host.state().rules_version());
         let pending = Some(capture(&*self.host, || (point, ())).map(|pending| PendingSnapshot {
             cluster: pending.cluster.with_min_format(format),
             ..pending

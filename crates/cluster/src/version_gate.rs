@@ -43,21 +43,7 @@ pub enum OutdatedMember {
 /// Returns the apply version that is active as of the last applied entry, or the first version if
 /// none has been activated.
 pub fn active_version(host: &dyn Host) -> u8 {
-    let state = host.state();
-    let has_wall_time_steps = !state.wall_time_steps().all().is_empty();
-    if state.totals().has_format_8() {
-        CORRECTIONS_APPLY_VERSION
-    } else if state.are_holds_enabled() {
-        HOLDS_APPLY_VERSION
-    } else if !state.totals().has_legacy_rules() {
-        BILLING_APPLY_VERSION
-    } else if has_wall_time_steps {
-        WALL_TIME_STEPS_APPLY_VERSION
-    } else if state.table().keeps_units() {
-        UNITS_APPLY_VERSION
-    } else {
-        FIRST_APPLY_VERSION
-    }
+    host.state().rules_version().apply_version()
 }
 
 /// One node's view of the apply versions that the members support.

@@ -52,6 +52,9 @@ pub mod page;
 
 pub mod growth_budget;
 
+#[cfg(not(table_model))]
+pub mod rules;
+
 #[cfg_attr(table_model, allow(dead_code))]
 pub mod billing;
 

@@ -17,6 +17,7 @@ use tollkeeper_engine::billing::totals::{
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::growth_budget::TotalsHeadroom;
 use tollkeeper_engine::quota::Kind;
+use tollkeeper_engine::rules;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::state::reserves::Reserve;
 use tollkeeper_engine::table::{LIMITS_MAX, Table};
@@ -142,7 +143,7 @@ fn removed_series(state: &State, policy: &Policy) -> Vec<Series> {
 
     // Release 0.3.0 marks no rows after a rename, and all replicas must mark the same rows.
     let is_ending =
-        |series: &Series| series.ended_at.is_none() && !state.totals().has_legacy_rules();
+        |series: &Series| series.ended_at.is_none() && state.rules_version() >= rules::BILLING;
     dropped.into_values().filter(is_ending).collect()
 }
 
@@ -205,7 +206,7 @@ impl Capacity<'_> {
         for api in self.core.loaded().policy.apis() {
             let utilization = match capacities.get(api) {
                 None => 0.0,
-                Some(_) if totals.has_legacy_rules() => {
+                Some(_) if totals.rules_version() < rules::BILLING => {
                     f64::from(growth_budget.totals != TotalsHeadroom::Any)
                 }
                 Some(headroom) => {

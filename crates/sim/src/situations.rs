@@ -10,6 +10,7 @@ use tollkeeper_engine::batch::{Command, CommandBatch, Outcome, Outcomes};
 use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::quota::{Align, Quota};
+use tollkeeper_engine::rules;
 use tollkeeper_engine::time::{Nanos, Now, SECOND, Timestamp};
 
 use super::clock::TICK_NANOS;
@@ -124,7 +125,7 @@ fn wall_time_steps_are_kept_only_once_all_members_know_their_rules() {
         for node in 0..3 {
             let state = cluster.running_node(node).host.state();
             assert_eq!(state.wall_time_steps().all().len().min(1), step_count);
-            assert!(state.table().keeps_units());
+            assert!(state.rules_version() >= rules::UNITS);
         }
     }
     assert_eq!(cluster.oracle.lock().unwrap().violation, None);

@@ -16,6 +16,7 @@
 use tollkeeper_engine::batch::{Command, CommandBatch};
 use tollkeeper_engine::charge::{Amend, Charge, ChargeOn};
 use tollkeeper_engine::reservation::Step;
+use tollkeeper_engine::rules;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::shares::ShareHolderStep;
 use tollkeeper_policy::maxima::LANGUAGE_MAX;
@@ -163,26 +164,26 @@ pub(crate) const CLOCK_APPLY_VERSION: u8 = 3;
 
 /// From this version on, a bucket keeps its used units when its quota changes. That can affect any
 /// entry, so all entries use this version once every member supports it.
-pub(crate) const UNITS_APPLY_VERSION: u8 = 6;
+pub(crate) const UNITS_APPLY_VERSION: u8 = rules::UNITS.apply_version();
 
 /// From this version on, a refund accounts for the wall time steps since its charge. Any entry can
 /// be a step, so all entries use this version once every member supports it. It also adds late
 /// charges and a bound on write-offs.
-pub(crate) const WALL_TIME_STEPS_APPLY_VERSION: u8 = 7;
+pub(crate) const WALL_TIME_STEPS_APPLY_VERSION: u8 = rules::WALL_TIME_STEPS.apply_version();
 
 /// From this version on, totals are kept as [`tollkeeper_engine::billing::totals`] describes,
 /// instead of as in release 0.3.0. Any entry can change a total, so all entries use this version
 /// once every member supports it.
-pub const BILLING_APPLY_VERSION: u8 = 8;
+pub const BILLING_APPLY_VERSION: u8 = rules::BILLING.apply_version();
 
 /// From this version on, reservations create holds. No command shows that, so all entries use this
 /// version once every member supports it.
-pub const HOLDS_APPLY_VERSION: u8 = 9;
+pub const HOLDS_APPLY_VERSION: u8 = rules::HOLDS.apply_version();
 
 /// From this version on, billing follows the rules of data format 8, under which a correction is
 /// either applied or leaves a gap. No command shows that, so all entries use this version once every
 /// member supports it.
-pub const CORRECTIONS_APPLY_VERSION: u8 = 10;
+pub const CORRECTIONS_APPLY_VERSION: u8 = rules::CORRECTIONS.apply_version();
 
 /// Required by a batch of operator changes.
 pub const CHANGE_BATCH_APPLY_VERSION: u8 = 6;

@@ -4,6 +4,7 @@
 //! A larger state is hashed less often: every 30 monitor rounds below a million keys, every 90 at
 //! two million, and every 600 from 19 million.
 
+use tollkeeper_engine::rules;
 use tollkeeper_engine::state::State;
 
 use super::ClusterNode;
@@ -35,7 +36,7 @@ pub struct TooLargeToHash(u64);
 /// state.
 pub fn request_checksum(node: &ClusterNode) -> Result<(), TooLargeToHash> {
     let size = node.host.state().size();
-    if size > CHECKSUM_KEYS_MAX && !node.host.state().are_holds_enabled() {
+    if size > CHECKSUM_KEYS_MAX && node.host.state().rules_version() < rules::BACKGROUND_HASHING {
         return Err(TooLargeToHash(size));
     }
 

@@ -6,7 +6,9 @@ use std::io;
 use std::sync::Arc;
 
 use openraft::storage::RaftSnapshotBuilder;
-use tollkeeper_disk::{PendingSnapshot, SnapshotCounts, WriteError, pacer};
+use tollkeeper_disk::{Format, PendingSnapshot, SnapshotCounts, WriteError, pacer};
+use tollkeeper_engine::rules::{self, RulesVersion};
+use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{Now, SECOND};
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::logging;
@@ -50,6 +52,34 @@ pub(super) fn restore(
         format: loaded.format,
         now: loaded.restore(host)?,
     })
+}
+
+/// The data formats that record a rules version, newest first.
+const FORMATS: [(RulesVersion, Format); 4] = [
+    (rules::CORRECTIONS, Format::Eight),
+    (rules::HOLDS, Format::Seven),
+    (rules::BILLING, Format::Six),
+    (rules::UNITS, Format::Four),
+];
+
+/// Returns the data format that records `version`.
+pub(super) fn format_for(version: RulesVersion) -> Format {
+    let newest = FORMATS.into_iter().find(|(since, _)| version >= *since);
+    newest.map_or(Format::Three, |(_, format)| format)
+}
+
+/// Returns the rules version of the snapshot that `state` was just restored from. The snapshot's
+/// `format` shows the version, or else its contents do.
+pub(super) fn restored_rules_version(state: &State, format: Option<u32>) -> RulesVersion {
+    let newest = FORMATS.into_iter().find(|(_, since)| format >= Some(since.number()));
+    let by_contents = if !state.wall_time_steps().all().is_empty() {
+        rules::WALL_TIME_STEPS
+    } else if state.table().has_loaded_rates() {
+        rules::UNITS
+    } else {
+        rules::FIRST
+    };
+    newest.map_or(by_contents, |(by_format, _)| by_format.max(by_contents))
 }
 
 /// A captured state that is ready to be written as a snapshot.

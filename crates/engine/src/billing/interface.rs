@@ -28,6 +28,7 @@ use crate::key::{Key, Seed};
 use crate::kinds::{CounterStorage, finite};
 use crate::metered::{MemorySize, Metered, MeteredGuard, lock};
 use crate::quota::Kind;
+use crate::rules::{self, SharedRulesVersion};
 use crate::shares::QuotaShareHolder;
 use crate::table::{DecisionClock, Pinned};
 use crate::time::{Nanos, Now, WindowTime};
@@ -59,12 +60,12 @@ pub struct Billing {
 
 /// Construction and queries.
 impl Billing {
-    pub(crate) fn new(seed: &Seed) -> Self {
-        let credits = Credits::new(seed, SavedCredits::default());
+    pub(crate) fn new(seed: &Seed, version: &SharedRulesVersion) -> Self {
+        let credits = Credits::with_rules_version(seed, SavedCredits::default(), version.clone());
         Self {
             ledger: credits.ledger(),
             credits: Box::new(Metered::new(credits)),
-            totals: Totals::new(),
+            totals: Totals::new(version.clone()),
         }
     }
 
@@ -77,19 +78,6 @@ impl Billing {
     /// them.
     pub(crate) fn credits(&self) -> impl DerefMut<Target = Credits> {
         lock(&self.credits)
-    }
-
-    /// Returns whether reservations create [holds](crate::billing::holds). A cluster enables holds,
-    /// and the rest of data format 7, once all members support them.
-    #[inline]
-    pub(crate) fn are_holds_enabled(&self) -> bool {
-        self.ledger.holds.is_enabled()
-    }
-
-    /// Enables or disables holds. All replicas must do so at the same log entry.
-    pub(crate) fn set_holds_enabled(&self, is_enabled: bool) {
-        self.ledger.holds.set_enabled(is_enabled);
-        self.totals.set_format_7(is_enabled);
     }
 
     /// Returns whether any limit has totals, or has had any.
@@ -233,7 +221,7 @@ impl Billing {
             }
             let scope = GapScope::for_charge(charge, second);
             if self.totals.series_of(charge.limit).is_some()
-                && (scope.total.is_some() || self.totals.marks_whole_limits())
+                && (scope.total.is_some() || self.totals.rules_version() < rules::GAPS)
             {
                 self.totals.record_gap(scope, gap, now, growth_budget);
             }
@@ -323,12 +311,12 @@ impl Billing {
         payers: Payers,
     ) -> Vec<Vec<Charge>> {
         let mut reached = charges.to_vec();
-        if self.revokes_only_reached_links() {
+        if self.totals.rules_version() >= rules::REVOKES_REACHED_LINKS {
             reached.retain(|charge| !payers.ends_before(charge));
         }
         let mut groups = refund_groups(&reached);
         groups.retain(|paid| payers.may_have_paid(&paid[0]) == Some(true));
-        if self.totals.records_inexact_corrections() {
+        if self.totals.rules_version() >= rules::CORRECTIONS {
             for group in &mut groups {
                 mark_as_correction(group);
             }
@@ -483,7 +471,7 @@ impl Billing {
         context: &mut AmendContext<'_>,
     ) -> Result<usize, Refusal> {
         let pinned = context.pinned;
-        let detects_all_refunds = self.totals.detects_all_early_refunds();
+        let detects_all_refunds = self.totals.rules_version() >= rules::EARLY_REFUNDS;
         let mut billed = charges.to_vec();
         billed.retain(|charge| !(detects_all_refunds && is_skipped_link(charge)));
         let payers = billed.clone();
@@ -577,7 +565,7 @@ impl Billing {
         while let Some(event) = TotalsEvent::decode(&mut events) {
             self.totals.apply_event(event, now, growth_budget);
             if let TotalsEvent::Erase(key) = event
-                && self.ledger.erases_names()
+                && self.ledger.rules_version() >= rules::ERASED_BALANCE_NAMES
             {
                 lock(&self.credits).erase(key, to_epoch_secs(now.calendar()));
             }

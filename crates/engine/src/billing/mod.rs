@@ -41,9 +41,6 @@ pub mod payment;
 #[cfg(not(table_model))]
 pub mod finality;
 
-#[cfg(not(table_model))]
-mod legacy;
-
 #[cfg(all(test, not(table_model)))]
 mod tests;
 

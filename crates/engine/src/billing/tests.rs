@@ -294,7 +294,7 @@ proptest! {
             read.insert(key, customer);
         }
         prop_assert!(rest.is_empty() && read.customers().eq(saved.customers()));
-        let restored = Totals::new();
+        let restored = Totals::new(crate::rules::SharedRulesVersion::latest());
         restored.restore(read);
         prop_assert_eq!(&restored.head().series, &saved.series);
         prop_assert_eq!(restored.bytes(), node.state.totals().bytes());

@@ -17,6 +17,7 @@ use crate::command::Command;
 use crate::numbering::{LimitIdEpoch, LimitNumbering};
 use crate::permit::PermitId;
 use crate::reservation::{LATE_SETTLEMENT_MAX, ReservationId, Step};
+use crate::rules;
 use crate::session::{IdempotencyKey, RequestId};
 use crate::time::Timestamp;
 
@@ -78,10 +79,10 @@ impl Correction {
     /// Appends exactly one command to `batch`, in a form that the active rules of `totals` support.
     pub fn push_to(&self, batch: &mut CommandBatch, totals: &Totals) {
         let charges: Vec<Charge> = match self {
-            Self::Charge(admission, _) if !totals.follows_chains_in_late_charges() => {
+            Self::Charge(admission, _) if totals.rules_version() < rules::LATE_CHAINS => {
                 admission.charges.iter().map(|charge| charge.without_chain()).collect()
             }
-            Self::Charge(admission, _) if totals.detects_all_early_refunds() => {
+            Self::Charge(admission, _) if totals.rules_version() >= rules::EARLY_REFUNDS => {
                 [&admission.all_charges()[..], &admission.skipped_links].concat()
             }
             Self::Cancel { .. } => Vec::new(),
@@ -94,7 +95,7 @@ impl Correction {
                 (Command::Amend { charges: count, amend: Amend::Late(at.into()), id }, None)
             }
             Self::Refund { charged_at, span, .. } => {
-                let window = if totals.uses_time_of_correction() {
+                let window = if totals.rules_version() >= rules::CORRECTION_TIMES {
                     charges.iter().find_map(|charge| Window::at(charge, span.to))
                 } else {
                     None

@@ -21,6 +21,7 @@ use crate::kinds::Boundaries;
 use crate::numbering::LimitIdEpoch;
 use crate::quota::Quota;
 use crate::reservation::Step;
+use crate::rules;
 use crate::time::{Now, SECOND, Timestamp, WindowOffset};
 
 use super::admission::{LocalAdmission, is_first_link};
@@ -64,7 +65,8 @@ impl LocalFallback {
         window_of: impl Fn(LimitId) -> Option<Boundaries>,
     ) -> DeferredBatch {
         let mut deferred_batch = DeferredBatch { epoch: self.epoch, ..DeferredBatch::default() };
-        let window_of = |limit| window_of(limit).filter(|_| totals.uses_time_of_correction());
+        let window_of =
+            |limit| window_of(limit).filter(|_| totals.rules_version() >= rules::CORRECTION_TIMES);
         let current_quota = |charge: &Charge| quota_at(charge, now, window_of);
 
         let second = to_epoch_secs(now.calendar());

@@ -10,6 +10,7 @@ use crate::billing::totals::to_epoch_secs;
 use crate::chain::LINKS_MAX;
 use crate::charge::{ChainPosition, Charge, ChargeOn, Effect};
 use crate::decision::{Decision, Reading, Refusal, Verdict};
+use crate::rules;
 use crate::table::DecisionClock;
 use crate::time::Now;
 
@@ -104,7 +105,7 @@ pub(super) fn charge<F: FnMut() -> Now>(
     clock: &mut DecisionClock<F>,
     readings: &mut Vec<Reading>,
 ) -> Result<Decision, Refusal> {
-    let decision = if has_payment(charges) && payments.ledger.holds.is_enabled() {
+    let decision = if has_payment(charges) && payments.ledger.rules_version() >= rules::HOLDS {
         payments.decide(charges, AllocationPurpose::Hold, clock.now(), readings)?
     } else {
         payments.check(charges, clock, readings)?

@@ -1,6 +1,6 @@
 //! Reservations on split chains under data format 6: charge the estimate, and refund the rest.
 //!
-//! A reservation that was made before [holds were enabled](crate::state::State::are_holds_enabled)
+//! A reservation that was made before [holds were enabled](crate::rules::HOLDS)
 //! follows these rules until it ends. Each link has a part. The parts' costs add up to the chain's
 //! total charge, but do not determine which link gets a refund.
 

@@ -63,6 +63,7 @@ use super::command::{Outcome, replayed_decision};
 use super::decision::{Decision, Reading, Refusal, Verdict};
 use super::key::{Key, KeySpace, Seed};
 use super::quota::{Quota, WINDOW_MIN};
+use super::rules;
 use super::session::{LockedRequest, RequestId};
 use super::table::{DecisionClock, Pinned};
 use super::time::{Nanos, Now, Timestamp};
@@ -275,7 +276,7 @@ impl Reservations {
         clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<StepResult, Refusal> {
-        let makes_holds = payments.ledger.holds.is_enabled();
+        let makes_holds = payments.ledger.rules_version() >= rules::HOLDS;
         let is_full = self.all.sums.records + new.records() > RECORDS_MAX
             || payments.customers.iter().any(CustomerHolds::is_full);
         fit_chains(requested, &new.parts, &mut new.amounts, payments, clock.now());
@@ -495,7 +496,7 @@ impl Reservations {
             due.lock_customers(payments);
             if due.has_expired {
                 // No late settlement can arrive any more, so the reservation is not reinserted.
-                if payments.ledger.holds.is_enabled() {
+                if payments.ledger.rules_version() >= rules::HOLDS {
                     due.end_unsettled(payments, clock.refresh());
                 }
                 continue;

@@ -14,6 +14,7 @@ use crate::decision::{Reading, Refusal, Verdict};
 use crate::key::Key;
 use crate::permit::PermitId;
 use crate::quota::{Quota, UNITS_MAX};
+use crate::rules;
 use crate::table::{DecisionClock, Pinned};
 use crate::time::{Nanos, Now, Timestamp};
 
@@ -241,7 +242,7 @@ impl Reservation {
         self.amounts = amounts;
         let now = clock.now();
         legacy::settle(&mut self.parts, &self.amounts, payments, now);
-        if payments.ledger.records_uncounted_settlements() {
+        if payments.ledger.rules_version() >= rules::UNCOUNTED_SETTLEMENTS {
             self.record_uncounted(payments, now);
         }
 

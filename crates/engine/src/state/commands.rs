@@ -26,6 +26,7 @@ use crate::metered::lock;
 use crate::permit::{Permit, PermitId};
 use crate::quota::Quota;
 use crate::reservation::Step;
+use crate::rules;
 use crate::session::{
     CompletedRequest, IdempotencyKey, IdempotencyStats, IssuedPermit, LockedRequest, RequestId,
     SessionError,
@@ -89,7 +90,8 @@ impl State {
         if decision.verdict == Verdict::Allow {
             mark_allowed(request, decision);
             request.record_payers(charges, &details.readings);
-        } else if request.keys().is_some() || self.billing.records_retroactive_in_sessions() {
+        } else if request.keys().is_some() || self.rules_version() >= rules::RETROACTIVE_IN_SESSIONS
+        {
             denied_retroactive::record_denial(charges, request);
         }
         outcome
@@ -193,7 +195,7 @@ impl State {
         let CommandDetails { readings, adjustments, growth_budget, .. } = details;
         let context = &mut AmendContext { pinned, growth_budget, readings, adjusted: adjustments };
         let amended = match amend {
-            Amend::Late(admitted) if self.billing.follows_chains_in_late_charges() => {
+            Amend::Late(admitted) if self.rules_version() >= rules::LATE_CHAINS => {
                 self.billing.charge_late(charges, admitted, clock.now(), context)
             }
             Amend::Set(_) if targets_only_balances(charges) => Err(Refusal::BalanceCannotBeSet),

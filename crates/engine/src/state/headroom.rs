@@ -42,6 +42,7 @@ use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
 use crate::kinds::CounterStorage;
 use crate::metered::lock;
 use crate::reservation::{Reservations, Step};
+use crate::rules;
 use crate::session::{PERMIT_BYTES, RequestId};
 use crate::store::Store;
 use crate::sync::{AtomicU64, Ordering};
@@ -324,7 +325,7 @@ impl<'s> Headroom<'s> {
 
     /// Returns how far usage totals and idempotency keys may grow.
     pub fn growth_budget(&self) -> GrowthBudget {
-        if self.state.billing.has_legacy_totals_rules() {
+        if self.state.rules_version() < rules::TOTALS_RESERVES {
             return self.growth_budget_as_format_5();
         }
 
@@ -346,7 +347,7 @@ impl<'s> Headroom<'s> {
 
     /// Returns the headroom for totals when not even known customers may grow.
     fn headroom_when_full(&self) -> TotalsHeadroom {
-        if self.state.billing.prioritizes_billing_memory() && self.free_for_totals() > 0 {
+        if self.state.rules_version() >= rules::BILLING_MEMORY_FIRST && self.free_for_totals() > 0 {
             TotalsHeadroom::BillingOnly
         } else {
             TotalsHeadroom::None

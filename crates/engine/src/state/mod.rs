@@ -45,6 +45,7 @@ use super::key::{Key, Seed};
 use super::metered::{MemorySize, Metered, lock};
 use super::numbering::{LimitIdEpoch, LimitNumbering};
 use super::reservation::{Reservations, Step};
+use super::rules::{self, RulesVersion, SharedRulesVersion};
 use super::session::{LockedRequest, RequestId, Sessions};
 use super::shares::{BatchWaits, QuotaShareHolder, ShareHolderCommand};
 use super::store::effects::EffectsRecord;
@@ -76,6 +77,7 @@ const SWEEP_PAGES: usize = 8;
 /// The counter table, sessions, reservations, quota shares, billing data and Redis keys.
 pub struct State {
     seed: Seed,
+    rules_version: SharedRulesVersion,
     /// Replaced only by a restore or when the clock is set.
     table: ArcSwap<Table>,
     budget: StateBudget,
@@ -116,6 +118,7 @@ impl State {
     /// Creates an empty state with capacity for `keys_max` counters. All keys and ids are derived
     /// from `seed`.
     pub fn new(keys_max: u64, seed: &Seed) -> Self {
+        let rules_version = SharedRulesVersion::latest();
         Self {
             seed: *seed,
             table: ArcSwap::from_pointee(Table::new(keys_max, seed)),
@@ -123,14 +126,39 @@ impl State {
             share_holders: ShareHolders::new(),
             sessions: Sessions::new(seed),
             reservations: Box::new(Metered::new(Reservations::new(seed))),
-            billing: Billing::new(seed),
+            billing: Billing::new(seed, &rules_version),
             store: Box::new(Metered::new(Store::new(seed))),
             wall_time_steps: Box::default(),
+            rules_version,
         }
     }
 
     pub fn seed(&self) -> &Seed {
         &self.seed
+    }
+
+    #[inline]
+    pub fn rules_version(&self) -> RulesVersion {
+        self.rules_version.get()
+    }
+
+    /// Switches to the rules of the next log entry, or of a restored snapshot. All replicas must
+    /// call this at the same log entry.
+    ///
+    /// Below [`rules::BILLING`] the state follows `version`, also downwards. From there on its
+    /// version only rises. Buckets are the exception: as in all releases, they follow `version`
+    /// even if a new leader's entry has a lower version than the state.
+    pub fn apply_rules_version(&self, version: RulesVersion) {
+        let current = self.rules_version();
+        let floor = if current >= rules::BILLING { current } else { rules::FIRST };
+        self.rules_version.set(version.max(floor));
+        self.table().set_keeps_units(version >= rules::UNITS);
+    }
+
+    /// Starts over with the rules of `version`, even if later rules have applied.
+    pub fn reset_rules_version(&self, version: RulesVersion) {
+        self.rules_version.set(version);
+        self.apply_rules_version(version);
     }
 
     /// Returns the counter table. Hold the guard for at most one batch of requests.
@@ -580,19 +608,6 @@ impl State {
     /// applying its log.
     pub fn credits(&self) -> impl DerefMut<Target = Credits> {
         self.billing.credits()
-    }
-
-    /// Returns whether reservations create [holds](crate::billing::holds). A cluster enables holds,
-    /// along with the rest of data format 7, once all members support them.
-    #[inline]
-    pub fn are_holds_enabled(&self) -> bool {
-        self.billing.are_holds_enabled()
-    }
-
-    /// Sets [`State::are_holds_enabled`]. All replicas must call this at the same log entry.
-    pub fn set_holds_enabled(&self, is_enabled: bool) {
-        self.table().set_hashes_limits(!is_enabled);
-        self.billing.set_holds_enabled(is_enabled);
     }
 
     /// Returns the units of the chain limit `link` that open holds make unavailable to a new

@@ -12,6 +12,7 @@ use crate::billing::totals::SavedTotals;
 use crate::billing::{RestoredBalances, SavedBilling};
 use crate::metered::lock;
 use crate::reservation::{Reservations, SavedReservations};
+use crate::rules;
 use crate::session::{SavedIdempotencyKeys, SavedSession};
 use crate::shares::ShareRegistry;
 use crate::store::Store;
@@ -197,7 +198,7 @@ impl State {
         let table = self.table.load_full();
         table.advance_to(now);
         let changes_max = self.budget.before_images_max(&table);
-        let hashes_limits = table.hashes_limits();
+        let hashes_limits = self.rules_version() < rules::LIMIT_ID_REUSE;
         let counters = PreparedSnapshot::try_new(table)?.begin(changes_max);
 
         let store = lock(&self.store).clone();

@@ -50,6 +50,33 @@ fn the_hash_covers_live_keys_of_redis_clients_also_after_the_clock_is_set() {
 }
 
 #[test]
+fn the_rules_version_follows_each_entry_until_billing_and_then_only_rises() {
+    let state = State::new(9, &SEED);
+    assert_eq!(state.rules_version(), rules::LATEST);
+    state.reset_rules_version(rules::FIRST);
+
+    // The entry's apply version, the state's version after it, and whether buckets keep units.
+    let entries = [
+        (5, 1, false),
+        (7, 7, true),
+        (6, 6, true),
+        (4, 1, false),
+        (8, 8, true),
+        (7, 8, true),
+        (1, 8, false),
+        (10, 10, true),
+        (9, 10, true),
+    ];
+    for (entry, expected, keeps_units) in entries {
+        state.apply_rules_version(RulesVersion::for_apply_version(entry));
+        state.restore(state.empty_contents());
+        assert_eq!(state.rules_version().apply_version(), expected, "after version {entry}");
+        assert_eq!(state.totals().rules_version(), state.rules_version());
+        assert_eq!(state.table().keeps_units(), keeps_units, "after version {entry}");
+    }
+}
+
+#[test]
 fn a_hash_that_is_finished_later_is_that_of_its_beginning() {
     let state = State::new(9, &SEED);
     set_key(&state, b"a");

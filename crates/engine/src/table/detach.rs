@@ -10,25 +10,11 @@ use alloc::collections::BTreeSet;
 
 use crate::charge::LimitId;
 use crate::quota::Kind;
-use crate::sync::Ordering;
 
 use super::Table;
 use super::slot::{SlotKind, Word, WordState};
 
 impl Table {
-    /// Sets whether the table's hash includes each counter's limit id, as it does in release 0.4.0.
-    ///
-    /// The default is `false`. All replicas must switch at the same point in the log.
-    pub fn set_hashes_limits(&self, hashes: bool) {
-        // Relaxed is enough, here and below: only the thread that applies commands depends on when
-        // the flag changes.
-        self.hashes_limits.store(hashes, Ordering::Relaxed);
-    }
-
-    pub(crate) fn hashes_limits(&self) -> bool {
-        self.hashes_limits.load(Ordering::Relaxed)
-    }
-
     /// Reassigns the counters of `limits` to [`LimitId::INLINE`], keeping their state.
     ///
     /// Walks the whole table if there are any such counters. Skips counters that another thread is

@@ -23,11 +23,8 @@ impl Table {
     /// The calling thread must not be pinned, because the snapshot waits for all pinned threads.
     pub fn hash(&self, now: Now) -> Option<u64> {
         self.advance_to(now);
-        PreparedSnapshot::try_new(self)?.begin(u64::MAX).hash(
-            now,
-            self.hashes_limits(),
-            &mut || true,
-        )
+        let hashes_limits = false;
+        PreparedSnapshot::try_new(self)?.begin(u64::MAX).hash(now, hashes_limits, &mut || true)
     }
 }
 

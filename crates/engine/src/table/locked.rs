@@ -521,16 +521,15 @@ impl Table {
     /// Sets whether a policy's bucket keeps its used units, rather than its refill time, when its
     /// quota changes.
     ///
-    /// The default is `true`. All replicas must switch at the same point in the log.
-    pub fn set_keeps_units(&self, keeps: bool) {
+    /// The default is `true`. The state derives the setting from the rules version of each entry.
+    pub(crate) fn set_keeps_units(&self, keeps: bool) {
         // Relaxed is enough, here and below: only the thread that applies commands depends on when
         // the flag changes.
         self.keeps_units.store(keeps, Ordering::Relaxed);
     }
 
-    /// Returns the setting of [`Table::set_keeps_units`].
     #[inline]
-    pub fn keeps_units(&self) -> bool {
+    pub(crate) fn keeps_units(&self) -> bool {
         self.keeps_units.load(Ordering::Relaxed)
     }
 

@@ -151,7 +151,6 @@ pub struct Table {
     next_permit: AtomicU64,
     horizon: Horizon,
     keeps_units: AtomicBool,
-    hashes_limits: AtomicBool,
     has_loaded_rates: AtomicBool,
     /// `Some` while `shrink` has closed pool blocks that are still mapped. The flag is raised once
     /// every thread that was pinned at the time has unpinned. Checks never take this lock.
@@ -251,7 +250,6 @@ impl Table {
             next_permit: AtomicU64::new(1),
             horizon: Horizon::new(),
             keeps_units: AtomicBool::new(true),
-            hashes_limits: AtomicBool::new(false),
             has_loaded_rates: AtomicBool::new(false),
             pending_unmap: Mutex::new(None),
         }
@@ -290,10 +288,9 @@ impl Table {
         self.counts.disable_cap_enforcement();
     }
 
-    /// Copies the per-limit caps and reserves, and the mode flags, from `other`.
+    /// Copies the per-limit caps and reserves, and the rule for buckets, from `other`.
     pub(super) fn copy_settings(&self, other: &Self) {
         self.set_keeps_units(other.keeps_units());
-        self.set_hashes_limits(other.hashes_limits());
         self.counts.copy_caps(&other.counts);
     }
 

@@ -3,6 +3,7 @@
 //! A single command, or all commands between `MULTI` and `EXEC`, become one [`AtomicUnit`]. The
 //! unit is applied atomically, and all its commands see the same time.
 
+use tollkeeper_engine::rules;
 use tollkeeper_policy::Permissions;
 use tollkeeper_redis::commands::{self, KeyAccess};
 use tollkeeper_redis::request::{AtomicUnit, flag, put_command};
@@ -93,9 +94,9 @@ impl Session {
         queue: &mut ReplyQueue,
     ) -> Result<(), CommandError> {
         // An older leader would mistake the unknown command for `SCRIPT`, and run the rest of the
-        // transaction. The totals hold the flag that says whether any member may be that old.
+        // transaction.
         if command.name == commands::INCREX
-            && core.state().totals().has_legacy_rules()
+            && core.state().rules_version() < rules::INCREX
             && let Some(blocker) = core.peers().upgrade_blocker(GatedChange::Increx)
         {
             let error = CommandError::OutdatedNode { blocker };

@@ -325,7 +325,6 @@ fn prepare(
     {
         host.state().set_clock(table);
     }
-    host.state().totals().disable_legacy_rules();
     host.state().write_off_share_holders(now);
     host.state().totals().record_restore(wall_now);
 

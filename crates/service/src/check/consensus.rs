@@ -27,6 +27,7 @@ use tollkeeper_engine::billing::totals::{EVENTS_BYTES_MAX, to_epoch_secs};
 use tollkeeper_engine::billing::totals_store::Totals;
 use tollkeeper_engine::decision::{Decision, Reading, Refusal};
 use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::rules;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::shares::FlushWait;
 use tollkeeper_engine::state::State;
@@ -493,7 +494,7 @@ fn push_item(
 ) -> ItemStage {
     // Amendments stay split. They never deny, and unsplit they would change each limit in the chain
     // by the whole amount.
-    if !state.are_holds_enabled() && !matches!(command, Command::Amend { .. }) {
+    if state.rules_version() < rules::HOLDS && !matches!(command, Command::Amend { .. }) {
         let charges = requests.items[index].charges.clone();
         unsplit_shadowed(&mut requests.charges[charges]);
     }

@@ -10,6 +10,7 @@ use tollkeeper_engine::batch::SubmitError;
 use tollkeeper_engine::billing::totals::to_epoch_secs;
 use tollkeeper_engine::charge::Amend;
 use tollkeeper_engine::key::KeySpace;
+use tollkeeper_engine::rules;
 use tollkeeper_engine::session::{IdempotencyKey, IdempotencyTtls, RequestId};
 use tollkeeper_engine::time::{Nanos, Timestamp, UtcTime};
 use tollkeeper_policy::Handle;
@@ -79,8 +80,7 @@ impl Idempotency<'_> {
         handle: &Handle,
         chosen: RawIdempotencyKey<'_>,
     ) -> Result<(), CheckError> {
-        // The flag for whether a member may still run 0.3.0 is stored with the totals.
-        if self.core.state.totals().has_legacy_rules() {
+        if self.core.state.rules_version() < rules::IDEMPOTENCY_KEYS {
             requests.remove_last(index);
             return Err(CheckError::Undecided(SubmitError::UnsupportedByMember));
         }
@@ -137,7 +137,7 @@ impl Idempotency<'_> {
         if charged - now.calendar() > CLOCK_SKEW_MAX || now.calendar() - charged > AGE_MAX {
             return Err(BadChargeTime::OutOfRange);
         }
-        if self.core.state.totals().has_legacy_rules() {
+        if self.core.state.rules_version() < rules::CORRECTION_TIMES {
             return Err(BadChargeTime::OutdatedNode);
         }
 

@@ -16,6 +16,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tollkeeper_engine::batch::{ANY_POLICY, Command, CommandBatch, Outcome, Outcomes, SubmitError};
+use tollkeeper_engine::rules;
 use tollkeeper_engine::store::{ClearId, StoreReply};
 use tollkeeper_engine::time::Now;
 use tollkeeper_redis::early::{CommitStatus, ReplyTiming};
@@ -234,7 +235,7 @@ impl StoreRequest {
         let rest = &self.units[self.replied_offset..];
         let bytes_max = service.memory().redis_bytes_max();
         let mut has_older_node =
-            !service.state.table().keeps_units() && consensus.outdated_member().is_some();
+            service.state.rules_version() < rules::UNITS && consensus.outdated_member().is_some();
         for _ in 0..ATTEMPTS_MAX {
             let applied = if has_older_node && service.state.store().serials().applied == 0 {
                 let calls = Format3Calls::new(rest);

@@ -4,6 +4,7 @@
 //! only by its id, and a new limit must not inherit the key count, write-offs or metrics of the
 //! id's previous owner. `docs/internals/lifetimes.md` lists everything that stores such ids.
 
+use tollkeeper_engine::rules;
 use tollkeeper_platform::metrics::cells::APIS_MAX;
 use tollkeeper_policy::maxima::METRIC_APIS_MAX;
 use tollkeeper_policy::{IdAllocationError, IdRegistry, Policy};
@@ -19,8 +20,7 @@ impl Policies<'_> {
         id_registry: &mut IdRegistry,
         next: &Policy,
     ) -> Result<(), IdAllocationError> {
-        // Holds are enabled once all members support format 7.
-        if !self.core.state.are_holds_enabled() {
+        if self.core.state.rules_version() < rules::LIMIT_ID_REUSE {
             return Ok(());
         }
         id_registry.reclaim_ids(next, &self.core.loaded().policy, &self.core.state.limits_in_use())

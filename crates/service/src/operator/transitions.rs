@@ -21,6 +21,7 @@ use std::collections::{BTreeSet, HashSet};
 use tollkeeper_engine::billing::totals::{PAGES, SeriesId, page_of};
 use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::kinds::Boundaries;
+use tollkeeper_engine::rules;
 use tollkeeper_engine::time::{Now, SECOND, UtcTime};
 use tollkeeper_policy::{
     Account, AttributeChange, CurrentWindow, Identities, Identity, OperatorChange, Scratch,
@@ -59,7 +60,7 @@ impl Transitions {
             used_series: OnceCell::new(),
         };
         let context = loaded.context(usage.now);
-        let has_legacy_rules = core.state.totals().has_legacy_rules();
+        let has_legacy_rules = core.state.rules_version() < rules::BILLING;
 
         let mut planned = Self::default();
         let mut scratch = Scratch::default();

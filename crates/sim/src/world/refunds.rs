@@ -2,6 +2,7 @@
 
 use tollkeeper_cluster::Host;
 use tollkeeper_engine::billing::totals::{Gap, GapCause, Span, Window, to_epoch_secs};
+use tollkeeper_engine::rules;
 
 use crate::invariants::totals::TotalsViolation;
 use crate::refund_clients::{Customer, Race, RefundClients};
@@ -18,7 +19,8 @@ impl World {
 
     pub(crate) fn has_activated_format_8(&self) -> bool {
         let mut running = self.nodes.iter().flat_map(|node| &node.process);
-        running.any(|up| up.now().is_some() && up.host.state().totals().has_format_8())
+        running
+            .any(|up| up.now().is_some() && up.host.state().rules_version() >= rules::CORRECTIONS)
     }
 
     pub(super) fn check_refunds(&mut self) -> Result<(), TotalsViolation> {

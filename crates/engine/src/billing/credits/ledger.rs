@@ -10,6 +10,7 @@ use alloc::vec::Vec;
 use crate::billing::holds::Holds;
 use crate::billing::totals::{PAGES, Window, page_of};
 use crate::key::Key;
+use crate::rules::{self, RulesVersion, SharedRulesVersion};
 use crate::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::balance::{Balance, Draw, push_draw};
@@ -23,6 +24,7 @@ pub(crate) struct CreditLedger {
     pub(crate) holds: Holds,
     pages: Box<[Mutex<Option<BalancePage>>; PAGES]>,
     pub(super) low_balance: LowBalanceDetector,
+    rules_version: SharedRulesVersion,
 }
 
 /// Units to spend from a balance, or to refund to it.
@@ -46,9 +48,19 @@ pub(crate) struct PaidLater {
 }
 
 impl CreditLedger {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(rules_version: SharedRulesVersion) -> Self {
         let pages = Box::new([const { Mutex::new(None) }; PAGES]);
-        Self { holds: Holds::new(), pages, low_balance: LowBalanceDetector::default() }
+        Self {
+            holds: Holds::new(),
+            pages,
+            low_balance: LowBalanceDetector::default(),
+            rules_version,
+        }
+    }
+
+    #[inline]
+    pub(crate) fn rules_version(&self) -> RulesVersion {
+        self.rules_version.get()
     }
 
     /// Calls `visit` while the balance's page is locked. Returns `None` if there is no balance.
@@ -114,7 +126,7 @@ impl CreditLedger {
 
     #[inline]
     fn record_exhaustion(&self, grant: &mut Grant, now: u32) {
-        if grant.unused() == 0 && self.retires_exhausted_grants() {
+        if grant.unused() == 0 && self.rules_version() >= rules::EXHAUSTED_GRANTS {
             grant.exhausted_at = Some(now);
         }
     }

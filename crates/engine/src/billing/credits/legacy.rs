@@ -1,7 +1,7 @@
 //! The credit rules of data format 6 (release 0.4.0), in which a reservation is charged its
 //! estimate.
 //!
-//! These rules apply until [holds are enabled](crate::state::State::are_holds_enabled), and to the
+//! These rules apply until [holds are enabled](crate::rules::HOLDS), and to the
 //! reservations that are open at that point.
 
 use crate::quota::UNITS_MAX;

@@ -43,6 +43,7 @@ use crate::billing::holds::CustomerId;
 use crate::billing::totals::SeriesId;
 use crate::key::{Key, KeySpace, Seed};
 use crate::quota::UNITS_MAX;
+use crate::rules::{self, SharedRulesVersion};
 
 use grant::RevocationExtent;
 
@@ -77,8 +78,16 @@ pub struct Credits {
 impl Credits {
     /// Builds the indexes for the balances of a snapshot. `seed` keys the hashes of grant ids.
     pub fn new(seed: &Seed, balances: SavedCredits) -> Self {
+        Self::with_rules_version(seed, balances, SharedRulesVersion::latest())
+    }
+
+    pub(super) fn with_rules_version(
+        seed: &Seed,
+        balances: SavedCredits,
+        version: SharedRulesVersion,
+    ) -> Self {
         let mut credits = Self {
-            ledger: Arc::new(CreditLedger::new()),
+            ledger: Arc::new(CreditLedger::new(version)),
             ids: KeySpace::derive(seed, [&b"grant"[..]]),
             owners: BTreeMap::new(),
             by_time: BTreeSet::new(),
@@ -223,7 +232,7 @@ impl Credits {
 
         if is_open && open_grants >= OPEN_GRANTS_MAX {
             Err(CreditChangeError::TooManyOpen)
-        } else if !self.ledger.retires_exhausted_grants() {
+        } else if self.ledger.rules_version() < rules::EXHAUSTED_GRANTS {
             legacy::check_capacity(&balance, new.amount, now)
         } else if balance.running(now).balance > (UNITS_MAX - new.amount).cast_signed() {
             Err(CreditChangeError::TooManyUnits)
@@ -295,7 +304,10 @@ impl Credits {
         self.update_balance(empty.series, key, now, |credits, known| {
             let mut balance = match known {
                 // An erased customer has returned.
-                Some(known) if known.name.is_empty() && credits.ledger.erases_names() => {
+                Some(known)
+                    if known.name.is_empty()
+                        && credits.ledger.rules_version() >= rules::ERASED_BALANCE_NAMES =>
+                {
                     Balance { name: empty.name, ..known }
                 }
                 Some(known) => known,
@@ -360,8 +372,11 @@ impl Credits {
     /// Handles expiries and removes grants that are past their retention period, for a bounded
     /// number of balances. Returns `true` if more may be due.
     pub(crate) fn prune(&mut self, now: u32) -> bool {
-        let pruned_max =
-            if self.ledger.prunes_incrementally() { PRUNED_MAX } else { legacy::PRUNED_MAX };
+        let pruned_max = if self.ledger.rules_version() >= rules::BALANCE_PRUNING {
+            PRUNED_MAX
+        } else {
+            legacy::PRUNED_MAX
+        };
         for _ in 0..pruned_max {
             let Some(&(_, key)) = self.by_time.first().filter(|(due_at, _)| *due_at <= now) else {
                 return false;
@@ -372,7 +387,8 @@ impl Credits {
                 let mut balance = balance?;
                 // Only a customer who has had a grant can go into debt, so an empty balance is kept
                 // as the record of that grant.
-                let stays = !balance.is_tombstone() && credits.ledger.keeps_empty_balances();
+                let stays = !balance.is_tombstone()
+                    && credits.ledger.rules_version() >= rules::BALANCE_PRUNING;
                 credits.remove_ids(series, &balance.prune(now));
                 (stays || !balance.grants.is_empty() || balance.debt > 0).then_some(balance)
             });
@@ -419,7 +435,7 @@ impl Credits {
             }
 
             let mut new = change(self, old)?;
-            if ledger.retires_exhausted_grants() {
+            if ledger.rules_version() >= rules::EXHAUSTED_GRANTS {
                 new.mark_exhausted_grants(now);
             }
             ledger.low_balance.check(key, &mut new, now);

@@ -26,7 +26,7 @@ use crate::billing::totals::SeriesId;
 use crate::fields::read_u64;
 use crate::key::Key;
 use crate::sip::Sip;
-use crate::sync::{AtomicBool, Mutex, MutexGuard, Ordering, PoisonError};
+use crate::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use sum::CustomerHolds;
 pub(crate) use sum::{ChainLinks, HoldTerms, QuotaUpgrade};
@@ -55,9 +55,6 @@ pub(crate) struct HoldId {
 /// The open holds of all customers.
 pub(crate) struct Holds {
     pages: Box<[Mutex<Page>; PAGES]>,
-    /// See [`State::are_holds_enabled`](crate::state::State::are_holds_enabled). Relaxed ordering
-    /// is enough, because only the thread that applies the log changes the flag.
-    is_enabled: AtomicBool,
 }
 
 /// The customers that one command has locked, and access to their holds.
@@ -92,17 +89,7 @@ impl CustomerId {
 
 impl Holds {
     pub(crate) fn new() -> Self {
-        let pages = Box::new([const { Mutex::new(None) }; PAGES]);
-        Self { pages, is_enabled: AtomicBool::new(true) }
-    }
-
-    #[inline]
-    pub(crate) fn is_enabled(&self) -> bool {
-        self.is_enabled.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_enabled(&self, is_enabled: bool) {
-        self.is_enabled.store(is_enabled, Ordering::Relaxed);
+        Self { pages: Box::new([const { Mutex::new(None) }; PAGES]) }
     }
 
     /// Locks `customer` until the result is dropped.

@@ -15,6 +15,7 @@ use crate::charge::{CHARGES_MAX, Charge, ChargeOn, Effect};
 use crate::decision::{Decision, Reading, Refusal, Verdict, binding_index};
 use crate::kinds::Cap;
 use crate::quota::{Kind, Quota};
+use crate::rules;
 use crate::time::Now;
 
 use super::Payments;
@@ -354,7 +355,8 @@ impl Payments<'_> {
 
     /// Returns whether `link` is overdrawn, so that not even a cost of 0 fits.
     fn is_in_debt(&self, link: &LinkPart) -> bool {
-        link.booked > link.reading.limit() && self.ledger.denies_zero_cost_in_debt()
+        link.booked > link.reading.limit()
+            && self.ledger.rules_version() >= rules::DEBT_DENIES_ZERO_COST
     }
 }
 

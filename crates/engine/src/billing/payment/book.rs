@@ -19,6 +19,7 @@ use crate::charge::{Amend, Charge, PastCharge};
 use crate::decision::Refusal;
 use crate::kinds::Fill;
 use crate::quota::{Kind, Quota, UNITS_MAX};
+use crate::rules;
 use crate::table::DecisionClock;
 use crate::time::Now;
 
@@ -142,7 +143,8 @@ impl Payments<'_> {
     fn charge_link(&mut self, link: &Charge, chain: &SplitChain<'_>, part: u64, now: Now) {
         if link.is_prepaid() {
             let ledger = self.ledger;
-            let is_late = !chain.is_current(now) && self.totals.orders_draws_by_window();
+            let is_late =
+                !chain.is_current(now) && self.totals.rules_version() >= rules::DRAWS_BY_WINDOW;
             let ended_window = chain.window.filter(|_| is_late);
             let paid_later = ended_window.map_or(0, |window| self.paid_after(link, window));
             let transfer = self.transfer(link, part, chain.window, now);
@@ -211,13 +213,15 @@ impl Payments<'_> {
     fn refund_link(&mut self, link: &Charge, chain: &SplitChain<'_>, part: u64, now: Now) -> u64 {
         if link.quota.kind() == Kind::Prepaid {
             let ledger = self.ledger;
-            if ledger.refunds_by_totals() && ledger.with_balance(link.key, |_| ()).is_none() {
+            if ledger.rules_version() >= rules::REFUNDS_BY_TOTALS
+                && ledger.with_balance(link.key, |_| ()).is_none()
+            {
                 // The balance was deleted, but its total is still billed.
                 return part.min(self.paid(link, chain, now));
             }
             let paid_later = PaidLater {
                 units: chain.window.map_or(0, |window| self.paid_after(link, window)),
-                includes_debt: self.totals.orders_draws_by_window(),
+                includes_debt: self.totals.rules_version() >= rules::DRAWS_BY_WINDOW,
             };
             return ledger.refund(self.transfer(link, part, chain.window, now), paid_later);
         }
@@ -310,6 +314,8 @@ impl Payments<'_> {
     fn paid_after(&self, link: &Charge, window: Window) -> u64 {
         let remembered = self.ledger.with_balance(link.key, |balance| balance.paid_after(window));
         let by_totals = self.totals.with_customer(link.key, |customer| customer.paid_after(window));
-        remembered.max(by_totals.filter(|_| self.ledger.refunds_by_totals())).unwrap_or(0)
+        remembered
+            .max(by_totals.filter(|_| self.ledger.rules_version() >= rules::REFUNDS_BY_TOTALS))
+            .unwrap_or(0)
     }
 }

@@ -134,7 +134,7 @@ pub(crate) fn is_skipped_link(charge: &Charge) -> bool {
 
 /// Turns each split chain that has a link in shadow mode into a chain that charges whole costs.
 ///
-/// This is needed until [holds are enabled](crate::state::State::are_holds_enabled), because a
+/// This is needed until [holds are enabled](crate::rules::HOLDS), because a
 /// member may run a release that would enforce the shadow link.
 pub fn unsplit_shadowed(charges: &mut [Charge]) {
     for position in 0..charges.len() {

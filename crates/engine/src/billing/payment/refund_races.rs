@@ -12,6 +12,7 @@
 use crate::billing::totals::{Window, to_epoch_secs};
 use crate::charge::Amend;
 use crate::quota::Quota;
+use crate::rules;
 use crate::time::Now;
 
 use super::Payments;
@@ -27,7 +28,7 @@ impl Payments<'_> {
         now: Now,
     ) {
         let Some((_, earlier)) = chain.links.split_last() else { return };
-        if !self.totals.detects_all_early_refunds() {
+        if self.totals.rules_version() < rules::EARLY_REFUNDS {
             return;
         }
 
@@ -55,7 +56,7 @@ impl Payments<'_> {
         now: Now,
     ) {
         let Amend::Refund { charged_second, .. } = amend else { return };
-        if !chain.is_correction() || !self.totals.records_inexact_corrections() {
+        if !chain.is_correction() || self.totals.rules_version() < rules::CORRECTIONS {
             return;
         }
 

@@ -21,6 +21,7 @@ use crate::decision::{Refusal, Retry};
 use crate::growth_budget::GrowthBudget;
 use crate::quota::{Kind, Quota, UNITS_MAX};
 use crate::reservation::{LATE_SETTLEMENT_MAX, LIFETIME_MAX, Step};
+use crate::rules;
 use crate::session::RequestId;
 use crate::time::Nanos;
 
@@ -338,9 +339,9 @@ fn holds_with_equal_terms_stay_one_sum() {
 fn a_reservation_from_before_holds_ends_beside_a_hold() {
     let mut shop = Shop::new([PLAN, OVERAGE]);
     shop.grant(1, 30, None).unwrap();
-    shop.state.set_holds_enabled(false);
+    shop.state.reset_rules_version(rules::BILLING);
     let (charged, _) = shop.reserve(80, 80).unwrap();
-    shop.state.set_holds_enabled(true);
+    shop.state.reset_rules_version(rules::LATEST);
     let (held, units) = shop.reserve(99, 1).unwrap();
     assert_eq!((units, shop.totals()[0]), (60, [60, 20, 0]));
     assert!(!shop.prolong(charged, 81));

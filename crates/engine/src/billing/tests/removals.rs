@@ -1,6 +1,7 @@
 //! Tests the span of the gap that a removed member leaves.
 
 use crate::billing::totals::{LastResponse, MemberSyncState, ServingState};
+use crate::rules;
 
 use super::*;
 
@@ -96,11 +97,11 @@ fn a_sync_state_keeps_its_released_encoding_until_format_8() {
         bytes.len()
     };
 
-    node.state.totals().set_format_8(false);
+    node.state.reset_rules_version(rules::HOLDS);
     node.state.totals().record_proposers(&[LOST], node.now);
     assert_eq!(encoded(), 13);
 
-    node.state.totals().set_format_8(true);
+    node.state.reset_rules_version(rules::CORRECTIONS);
     node.state.totals().record_proposers(&[LOST], node.now);
     send(&node, last_response(29, 27));
     send(&node, TotalsEvent::Died(LOST, NOON + 30));

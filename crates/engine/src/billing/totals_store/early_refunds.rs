@@ -20,6 +20,7 @@ use crate::billing::totals::{
 use crate::chain::are_linked;
 use crate::charge::Charge;
 use crate::growth_budget::GrowthBudget;
+use crate::rules;
 use crate::time::Now;
 
 use super::{TotalKey, Totals, lock, saturating_signed};
@@ -187,7 +188,7 @@ impl Totals {
         for first in
             billed.iter().filter(|link| link.on.chain_position().is_some_and(|link| link.rank == 0))
         {
-            if first.on.split_chain().is_some() && self.detects_all_early_refunds() {
+            if first.on.split_chain().is_some() && self.rules_version() >= rules::EARLY_REFUNDS {
                 continue;
             }
             let Some((paid, origins)) = self.paid_at(first, second) else { continue };

@@ -31,6 +31,7 @@ use crate::billing::totals::{
 use crate::charge::{Amend, Charge};
 use crate::growth_budget::GrowthBudget;
 use crate::key::Key;
+use crate::rules;
 use crate::shares::QuotaShareHolder;
 use crate::time::{Now, UtcTime};
 
@@ -82,7 +83,10 @@ impl Totals {
             TotalsEvent::Disconnected(node, Some(since)) => {
                 let mut head = lock(&self.head);
                 // The member's last response may have reached the log first.
-                let known = head.sync_states.get(&node).filter(|_| self.has_format_8());
+                let known = head
+                    .sync_states
+                    .get(&node)
+                    .filter(|_| self.rules_version() >= rules::MEMBER_CONTACTS);
                 let since = known.map_or(since, |known| known.since.max(since));
                 if head.disconnected_since.len() < DISCONNECTED_MAX && !head.series.is_empty() {
                     let earliest = head.disconnected_since.entry(node).or_insert(since);
@@ -123,7 +127,7 @@ impl Totals {
         let mut head = lock(&self.head);
         if let Some(erased) = self.update_customer(&mut head, key, Option::take)
             && let Some(series) = head.series.get_mut(&erased.series)
-            && self.records_edits_and_erasures()
+            && self.rules_version() >= rules::SERIES_EDITS
         {
             series.record.erasures = series.record.erasures.wrapping_add(1);
         }
@@ -157,7 +161,7 @@ impl Totals {
     pub fn record_gap(&self, scope: GapScope, gap: Gap, now: Now, growth_budget: &GrowthBudget) {
         let gap = self.compatible_gap(gap);
         let mut head = lock(&self.head);
-        if self.marks_whole_limits() {
+        if self.rules_version() < rules::GAPS {
             return self.record_gap_as_format_5(&mut head, scope.limit, gap, now);
         }
 
@@ -191,7 +195,7 @@ impl Totals {
     /// Records that `share_holders` may admit units on the basis of the log entry at `now`, and
     /// forgets all other holders.
     pub(crate) fn sync_share_holders(&self, share_holders: &[QuotaShareHolder], now: Now) {
-        if !self.tracks_unflushed_spans() {
+        if self.rules_version() < rules::UNFLUSHED_SPANS {
             return;
         }
 
@@ -263,7 +267,7 @@ impl Totals {
     /// Membership may have changed at any time since `before`, the time of the previous log entry.
     /// If `before` is 0, `now` is used instead.
     pub fn sync_members(&self, members: &[u64], before: u32, now: Now) {
-        if !self.is_in_use() || !self.tracks_sync_states() {
+        if !self.is_in_use() || self.rules_version() < rules::SYNC_STATES {
             return;
         }
         let mut head = lock(&self.head);
@@ -287,7 +291,7 @@ impl Totals {
 
     /// Records that the log entry at `now` has command batches from `nodes`.
     pub fn record_proposers(&self, nodes: &[u64], now: Now) {
-        if !self.has_format_8() {
+        if self.rules_version() < rules::MEMBER_CONTACTS {
             return;
         }
         let mut head = lock(&self.head);
@@ -356,7 +360,7 @@ impl Totals {
     }
 
     pub(super) fn has_series_that_ended_since(&self, second: u32) -> bool {
-        self.records_gaps_of_ended_series()
+        self.rules_version() >= rules::ENDED_SERIES_GAPS
             && lock(&self.head).series.values().any(|series| has_ended_since(series, second))
     }
 
@@ -368,7 +372,7 @@ impl Totals {
         id: SeriesId,
         gap: Gap,
     ) {
-        if !self.records_gaps_of_ended_series() {
+        if self.rules_version() < rules::ENDED_SERIES_GAPS {
             return;
         }
 
@@ -391,7 +395,7 @@ impl Totals {
         key: Option<Key>,
         gap: Gap,
     ) {
-        if !self.records_gaps_of_ended_series() {
+        if self.rules_version() < rules::ENDED_SERIES_GAPS {
             return;
         }
 

@@ -42,6 +42,7 @@ use crate::charge::{Charge, Effect, LimitId};
 use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
 use crate::key::Key;
 use crate::kinds::Period;
+use crate::rules::{self, RulesVersion, SharedRulesVersion};
 use crate::sync::{AtomicBool, AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
 use crate::table::LIMITS_MAX;
 use crate::time::{Now, SECOND};
@@ -62,10 +63,7 @@ pub struct Totals {
     /// Indexed by limit id. See [`Self::set_strict`].
     strict: Box<[AtomicBool]>,
     is_in_use: AtomicBool,
-    /// This flag and the next two are read only by the `legacy` module.
-    has_legacy_rules: AtomicBool,
-    has_format_7: AtomicBool,
-    has_format_8: AtomicBool,
+    rules_version: SharedRulesVersion,
     bytes: AtomicU64,
     /// Everything except the customers. Its own `pages` field is empty.
     head: Box<Mutex<SavedTotals>>,
@@ -81,18 +79,21 @@ struct TotalKey {
 }
 
 impl Totals {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(rules_version: SharedRulesVersion) -> Self {
         Self {
             series_by_limit: (0..LIMITS_MAX).map(|_| AtomicU64::new(NOT_RETAINED)).collect(),
             strict: (0..LIMITS_MAX).map(|_| AtomicBool::new(false)).collect(),
             is_in_use: AtomicBool::new(false),
-            has_legacy_rules: AtomicBool::new(false),
-            has_format_7: AtomicBool::new(true),
-            has_format_8: AtomicBool::new(true),
+            rules_version,
             bytes: AtomicU64::new(0),
             head: Box::default(),
             pages: Box::new([const { Mutex::new(None) }; PAGES]),
         }
+    }
+
+    #[inline]
+    pub fn rules_version(&self) -> RulesVersion {
+        self.rules_version.get()
     }
 
     /// Returns whether there are any series, including ended ones.
@@ -177,10 +178,10 @@ impl Totals {
             if let Some(mut earlier) = earlier {
                 // A payment's series continues without `keep`. Shortening its retention would drop
                 // totals that may not have been invoiced yet.
-                if !series.is_listed() && self.preserves_payment_retention() {
+                if !series.is_listed() && self.rules_version() >= rules::PAYMENT_RETENTION {
                     series.keep = earlier.keep;
                 }
-                if self.records_edits_and_erasures() {
+                if self.rules_version() >= rules::SERIES_EDITS {
                     earlier.record_edit(&series, now);
                 }
                 series.inherit_from(earlier, now);
@@ -188,7 +189,7 @@ impl Totals {
 
             match missed_from {
                 None => {}
-                Some(_) if self.marks_whole_limits() => {
+                Some(_) if self.rules_version() < rules::GAPS => {
                     series.mark(Span { from: ended_at.unwrap_or(now).min(now), to: now });
                 }
                 Some(from) => {
@@ -350,7 +351,7 @@ impl Totals {
             } else {
                 &mut record.refused
             };
-            let cause = if self.records_causes_of_refusals() {
+            let cause = if self.rules_version() >= rules::GAP_CAUSES {
                 missed.cause
             } else {
                 GapCause::OldNoCapacity
@@ -362,7 +363,7 @@ impl Totals {
         // Late charges create totals out of order, so a customer that has totals now may have had
         // none at the time of a refusal.
         let mut was_unknown = is_unknown;
-        if self.tracks_late_unknown_customers() {
+        if self.rules_version() >= rules::LATE_UNKNOWN_CUSTOMERS {
             was_unknown |= last_total.is_some_and(|last| window < last.window);
             if is_unknown && window.ends_at <= to_epoch_secs(now.calendar()) {
                 extend_refusals_to_all(record, window.ends_at);
@@ -386,7 +387,7 @@ impl Totals {
     /// operator records an identity or account, because that customer may have been refused while
     /// it was unknown.
     pub fn record_new_identity(&self, api: &str) {
-        if !self.tracks_late_unknown_customers() {
+        if self.rules_version() < rules::LATE_UNKNOWN_CUSTOMERS {
             return;
         }
 
@@ -459,7 +460,7 @@ impl Totals {
         let flag = self.strict.get(usize::from(charge.limit.0));
         flag.is_some_and(|flag| flag.load(Ordering::Relaxed))
             && charge.effect != Effect::Shadow
-            && self.enforces_strict_limits()
+            && self.rules_version() >= rules::STRICT_LIMITS
     }
 
     pub(crate) fn strict_series(&self) -> impl Iterator<Item = SeriesId> {

@@ -34,6 +34,7 @@ use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
 use crate::key::Key;
 use crate::kinds::Boundaries;
 use crate::quota::Quota;
+use crate::rules;
 use crate::time::{Nanos, Now, SECOND, Timestamp};
 
 use super::{TotalKey, Totals, lock};
@@ -110,7 +111,7 @@ impl Totals {
         matches!(
             charge.on,
             ChargeOn::Chain(ChainPosition { rank: 1.., sharing: CostSharing::Split, .. })
-        ) && self.knows_customers_across_links()
+        ) && self.rules_version() >= rules::LINKED_CUSTOMERS
             && self.with_customer(charge.key, |_| ()).is_none()
     }
 
@@ -243,7 +244,7 @@ impl Totals {
         now: Now,
         growth_budget: &GrowthBudget,
     ) {
-        let accepts_unretained = self.is_in_use() && self.corrects_ended_series();
+        let accepts_unretained = self.is_in_use() && self.rules_version() >= rules::BILLING;
         for (charge, units) in changes {
             if accepts_unretained || self.series_of(charge.limit).is_some() {
                 let added =
@@ -309,7 +310,7 @@ impl Totals {
     }
 
     pub(super) fn window_at(&self, charge: &Charge, second: u32) -> Option<Window> {
-        if !self.uses_time_of_correction() {
+        if self.rules_version() < rules::CORRECTION_TIMES {
             return Window::at(charge, second);
         }
         Window::charged_at(charge, second).or_else(|| self.stored_window_at(charge.key, second))
@@ -333,7 +334,7 @@ impl Totals {
         let age = now.time.since(charged_at);
         let find = |customer: &Customer| customer.window_of_charge(charged_at, second_before(age));
         let stored = self.with_customer(charge.key, find).flatten();
-        if !self.detects_all_early_refunds() || !self.is_replicated() {
+        if self.rules_version() < rules::EARLY_REFUNDS || !self.is_replicated() {
             return stored;
         }
 
@@ -381,7 +382,7 @@ impl Totals {
         let key = charge.key;
         debug_assert_ne!(units, 0, "a booking of nothing must not create a total");
 
-        if self.has_legacy_rules() {
+        if self.rules_version() < rules::BILLING {
             let name = TotalKey { series: self.series_of(charge.limit)?, key, window: window? };
             return self.add_as_format_5(name, units, at, growth_budget.totals);
         }
@@ -418,7 +419,7 @@ impl Totals {
         self.update_customer(&mut head, key, |customer| {
             let customer = customer.as_mut()?;
             customer.post(posting);
-            if posting.is_carried && self.traces_carried_units() {
+            if posting.is_carried && self.rules_version() >= rules::HOLDS {
                 customer.record_carry_origin(posting, added.window);
             }
             if let Some(window) = window {

@@ -9,6 +9,7 @@ use tollkeeper_engine::billing::totals::to_epoch_secs;
 use tollkeeper_engine::charge::{Charge, CostSharing};
 use tollkeeper_engine::decision::{Decision, Reading};
 use tollkeeper_engine::local::{CountMode, LocalCharge, LocalFallback, LocalTime};
+use tollkeeper_engine::rules;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
@@ -45,7 +46,7 @@ struct Reply {
 impl<'p> Caller<'p> {
     fn new(policy: &'p Policy) -> Self {
         let state = State::new(64, &SEED);
-        state.set_holds_enabled(true);
+        state.reset_rules_version(rules::LATEST);
         Self {
             handle: policy.find_handle("x", None).unwrap(),
             state,

@@ -15,6 +15,7 @@ use tollkeeper_engine::batch::CommandBatch;
 use tollkeeper_engine::billing::totals::{
     Gap, GapCause, GapScope, LastResponse, MemberSyncState, Span, TotalsEvent, to_epoch_secs,
 };
+use tollkeeper_engine::rules;
 
 use crate::check::deferred_writes::{DeferredWrites, is_healthy};
 use crate::{Consensus, Core, lock};
@@ -57,7 +58,7 @@ impl AbsenceDetector<'_> {
     pub fn tick(self) {
         let totals = self.core.state.totals();
         let Some(log) =
-            self.core.log().filter(|_| totals.is_in_use() && !totals.has_legacy_rules())
+            self.core.log().filter(|_| totals.is_in_use() && totals.rules_version() >= rules::GAPS)
         else {
             return;
         };
@@ -123,7 +124,7 @@ impl AbsenceDetector<'_> {
         let response = log.last_response(node).filter(|response| response.at <= now)?;
         let is_news = response.at > known.last_contact()
             || response.flushed_until.min(response.at) > known.since;
-        (is_news && self.core.state.totals().has_format_8()).then_some(response)
+        (is_news && self.core.state.rules_version() >= rules::MEMBER_CONTACTS).then_some(response)
     }
 
     /// Records a gap for a node that was removed without a sync state, as happens while a member
@@ -141,7 +142,7 @@ impl AbsenceDetector<'_> {
     /// Returns `false` if the gap could not be committed.
     pub async fn record_removal_gap(self, node: u64) -> bool {
         let totals = self.core.state.totals();
-        let lacks_sync_states = totals.is_in_use() && !totals.tracks_sync_states();
+        let lacks_sync_states = totals.is_in_use() && totals.rules_version() < rules::SYNC_STATES;
         let is_member = |log: &&dyn Consensus| log.connectivity().contains_key(&node);
         let Some(log) = self.core.log().filter(|log| lacks_sync_states && is_member(log)) else {
             return true;
@@ -158,7 +159,7 @@ impl AbsenceDetector<'_> {
 
     fn lost_node_gaps(self, span: Span) -> Vec<TotalsEvent<'static>> {
         let gap = Gap { cause: GapCause::NodeLost, span };
-        let has_legacy_rules = self.core.state.totals().has_legacy_rules();
+        let has_legacy_rules = self.core.state.rules_version() < rules::GAPS;
         let mut events = Vec::new();
         for (_, limit) in self.core.loaded().policy.api_limits() {
             match limit.retention.keep {

@@ -17,6 +17,7 @@ use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::Reading;
 use tollkeeper_engine::growth_budget::GrowthBudget;
 use tollkeeper_engine::key::Key;
+use tollkeeper_engine::rules;
 use tollkeeper_engine::time::Now;
 use tollkeeper_policy::{Handle, Limit, Scratch};
 
@@ -111,7 +112,7 @@ pub(in crate::check) fn attach_names(
     batch: &mut CommandBatch,
     names: &mut Vec<u8>,
 ) {
-    if !totals.has_legacy_rules() && is_for_account(item, loaded) {
+    if totals.rules_version() >= rules::TOTALS_RESERVES && is_for_account(item, loaded) {
         let mut event = Vec::new();
         TotalsEvent::Account.encode(&mut event);
         batch.push_events(&event);

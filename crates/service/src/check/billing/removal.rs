@@ -8,6 +8,7 @@
 use tollkeeper_engine::billing::totals::{
     GapCause, Span, TotalsEvent, from_epoch_secs, to_epoch_secs,
 };
+use tollkeeper_engine::rules;
 use tollkeeper_engine::time::{Nanos, Now, SECOND, UtcTime};
 use tollkeeper_policy::format_time;
 
@@ -66,7 +67,8 @@ impl Removal<'_> {
     pub fn check(self, died_at: Option<UtcTime>) -> Result<Option<Span>, TimeOfDeathError> {
         let Some(log) = self.core.log() else { return Ok(None) };
         let second = died_at.map(|died_at| self.check_death(log, died_at)).transpose()?;
-        let will_flush = self.is_running(log) && self.core.state.totals().tracks_sync_states();
+        let will_flush =
+            self.is_running(log) && self.core.state.rules_version() >= rules::SYNC_STATES;
         Ok(self.span(second).filter(|_| !will_flush))
     }
 
@@ -143,7 +145,7 @@ impl Removal<'_> {
 
         let now = to_epoch_secs(self.core.now().calendar());
         let span = totals.lock_head().removal_span(self.node, died_at, now);
-        if totals.tracks_sync_states() {
+        if totals.rules_version() >= rules::SYNC_STATES {
             return span;
         }
         // See `AbsenceDetector::record_removal_gap`.
@@ -161,7 +163,7 @@ impl Removal<'_> {
     /// Validates `died_at`, and returns the second of calendar time at which the gap may end.
     fn check_death(self, log: &dyn Consensus, died_at: UtcTime) -> Result<u32, TimeOfDeathError> {
         let node = self.node;
-        if !self.core.state.totals().has_format_8() {
+        if self.core.state.rules_version() < rules::MEMBER_CONTACTS {
             return Err(TimeOfDeathError::Unsupported);
         }
         if self.is_running(log) {

@@ -10,6 +10,7 @@ use tollkeeper_engine::billing::credits::{
     CreditChange, CreditChangeError, CreditChangeOutcome, Credits, SavedCredits,
 };
 use tollkeeper_engine::billing::totals::SeriesId;
+use tollkeeper_engine::rules;
 use tollkeeper_engine::state::headroom::OperatorRecord;
 use tollkeeper_policy::{ChangeResult, CreditChanges, OperatorChange};
 
@@ -67,7 +68,7 @@ impl CreditSubmitter<'_> {
 
     /// Fails if a change needs format 7 and a member does not support that format.
     pub fn check_members_support(self, credit_changes: &[CreditChange]) -> Result<(), RowsError> {
-        if !self.core.state.are_holds_enabled()
+        if self.core.state.rules_version() < rules::PARTIAL_CREDIT_CHANGES
             && credit_changes.iter().any(CreditChange::needs_format_7)
         {
             self.submitter.require_member_support(GatedChange::PartialRevocation)?;
@@ -121,7 +122,7 @@ impl CreditSubmitter<'_> {
     pub fn deletion_changes(self, series: SeriesId) -> Vec<CreditChange> {
         let balances = self.core.state.credits().balances();
         if balances.iter().nth(DELETED_BALANCES_MAX).is_none()
-            || !self.core.state.are_holds_enabled()
+            || self.core.state.rules_version() < rules::PARTIAL_CREDIT_CHANGES
         {
             return vec![CreditChange::DeleteBalances(series)];
         }

@@ -5,6 +5,7 @@
 use tollkeeper_engine::batch::{Command, CommandBatch, CommandDetails, SubmitError};
 use tollkeeper_engine::billing::totals::{EVENTS_BYTES_MAX, PAGES, TotalsEvent, page_of};
 use tollkeeper_engine::key::Key;
+use tollkeeper_engine::rules;
 
 use crate::observe::denial_spans::CustomerFilter;
 use crate::operator::snapshots::Snapshots;
@@ -122,7 +123,8 @@ impl Eraser<'_> {
             tokio::task::yield_now().await;
         }
         // Holds are enabled once all members support format 7.
-        erased.balances = self.core.state.are_holds_enabled().then_some(matching_balances);
+        erased.balances = (self.core.state.rules_version() >= rules::ERASED_BALANCE_NAMES)
+            .then_some(matching_balances);
         erased
     }
 

@@ -10,6 +10,7 @@ use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::rules;
 use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
 use tollkeeper_platform::clock::Clock;
@@ -237,7 +238,7 @@ async fn without_totals_a_recorded_day_waits_and_one_from_the_gateway_does_not()
 #[tokio::test]
 async fn beside_older_nodes_a_change_acts_at_once_and_says_so() {
     let mut shop = Shop::new(POLICY);
-    shop.service.state().totals().enable_legacy_rules();
+    shop.service.state().reset_rules_version(rules::WALL_TIME_STEPS);
     assert!(shop.allows(&[], 1000));
     assert!(shop.import(vec![row("day", "15")]).await.contains("not all nodes are upgraded"));
     assert!(!shop.service.loaded().identities.has_transitions());

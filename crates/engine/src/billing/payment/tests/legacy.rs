@@ -7,6 +7,7 @@ use proptest::prelude::*;
 
 use crate::charge::Amend;
 use crate::reservation::{ReservationId, Step};
+use crate::rules;
 use crate::test_effort::tiered;
 
 use super::legacy_model::{Held, Model};
@@ -67,7 +68,7 @@ impl Trial {
     /// `quotas` are those of the plan and the overage. Without both, the balance is alone.
     fn new(quotas: [u64; 2]) -> Self {
         let shop = Shop::new(quotas);
-        shop.state.set_holds_enabled(false);
+        shop.state.reset_rules_version(rules::BILLING);
         Self { model: Model::new(quotas, shop.second()), shop, open: Vec::new(), reported: 0 }
     }
 

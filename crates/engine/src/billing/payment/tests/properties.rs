@@ -19,6 +19,7 @@ use crate::charge::{Amend, Charge, CostSharing, LimitId};
 use crate::command::Command;
 use crate::decision::{Reading, Verdict};
 use crate::reservation::{self, Amount, LIFETIME_MAX, ReservationId, Step, UnsettledAction};
+use crate::rules;
 use crate::table::DecisionClock;
 use crate::test_effort::tiered;
 use crate::time::Nanos;
@@ -205,7 +206,7 @@ impl Business {
     /// Before holds have begun, only the two bills are compared.
     #[track_caller]
     fn expect<T: PartialEq + core::fmt::Debug>(&self, found: T, expected: T) {
-        if self.shops[0].state.are_holds_enabled() {
+        if self.shops[0].state.rules_version() >= rules::HOLDS {
             assert_eq!(found, expected);
         }
     }
@@ -371,7 +372,7 @@ impl Business {
         let [estimate, other] = call.estimates.map(|amount| amount * self.price);
         let passes = self.model.passes(&terms, estimate.max(1));
         if !would_pass(&mut self.shops[1], &terms, other.max(1))
-            && (passes || !self.shops[0].state.are_holds_enabled())
+            && (passes || self.shops[0].state.rules_version() < rules::HOLDS)
         {
             return;
         }
@@ -508,7 +509,7 @@ fn the_histories_show_that_estimates_changed_bills_before_holds() {
         events.retain(|event| !matches!(event, Event::Refund | Event::Report(..)));
         let mut business = Business::new(has_routes);
         for shop in &business.shops {
-            shop.state.set_holds_enabled(false);
+            shop.state.reset_rules_version(rules::BILLING);
         }
         business.run(&events);
         wrong_bills += u32::from(!business.has_one_bill());

@@ -11,12 +11,17 @@ use crate::command::Command;
 use crate::kinds::UNLIMITED;
 use crate::local::{Correction, LocalAdmission};
 use crate::reservation::{Amount, Step};
+use crate::rules;
 use crate::session::{IdempotencyKey, RequestId};
 use crate::table::DecisionClock;
 use crate::time::{Nanos, Now};
 
 use super::TODAY;
 use super::shop::{DAY, Shop, TOKENS, key};
+
+fn rules_of(has_format_8: bool) -> rules::RulesVersion {
+    if has_format_8 { rules::CORRECTIONS } else { rules::HOLDS }
+}
 
 const TOMORROW: Window = Window { opens_at: TODAY.ends_at, ends_at: TODAY.ends_at + DAY };
 
@@ -121,7 +126,7 @@ fn a_refund_before_a_correction_gives_the_bill_without_the_denied_call() {
 fn a_correction_that_a_balance_cannot_take_leaves_a_gap() {
     for (has_format_8, id) in [(true, None), (true, Some(idempotency_key())), (false, None)] {
         let mut shop = clustered([0, 0], 50);
-        shop.state.totals().set_format_8(has_format_8);
+        shop.state.reset_rules_version(rules_of(has_format_8));
         let balance = [shop.links(30)[1].without_chain()];
         let corrections = shop.charge_denied(&balance, id);
         shop.refund(1, 20, shop.second());
@@ -157,7 +162,7 @@ fn a_correction_without_the_parts_of_its_call_leaves_a_gap_if_it_reaches_a_later
     for (has_format_8, before, totals, gaps) in cases {
         for id in [None, Some(idempotency_key())] {
             let mut shop = clustered([10, 100], 0);
-            shop.state.totals().set_format_8(has_format_8);
+            shop.state.reset_rules_version(rules_of(has_format_8));
             shop.check(before).unwrap();
             let (charges, span) = (shop.links(6), Span::at(shop.second()));
             shop.charge_denied(&charges, id);
@@ -201,7 +206,7 @@ fn a_refund_that_overtakes_a_late_charge_leaves_a_gap_on_the_overage() {
     for (plan, credits, first_rank) in [(0, 9, 0), (0, 2, 0), (0, 9, 1), (10, 9, 1), (10, 2, 1)] {
         for (has_format_8, refunded) in [(true, 4), (true, 0), (false, 4)] {
             let mut shop = clustered([plan, 100], credits);
-            shop.state.totals().set_format_8(has_format_8);
+            shop.state.reset_rules_version(rules_of(has_format_8));
             shop.check(plan + credits).unwrap();
             let late = shop.admit_overage(4);
             shop.refund(first_rank, refunded, shop.second());
@@ -277,7 +282,7 @@ fn a_refund_that_overtakes_the_first_charge_of_a_day_goes_to_that_day() {
 fn a_refund_of_a_late_settlement_skips_the_grants_of_later_windows() {
     for (has_format_8, used) in [(true, [0, 200]), (false, [200, 0])] {
         let mut shop = Shop::new([0, 0]);
-        shop.state.totals().set_format_8(has_format_8);
+        shop.state.reset_rules_version(rules_of(has_format_8));
         shop.grant(1, 1000, Some(TODAY.ends_at)).unwrap();
         shop.grant(2, 1000, None).unwrap();
         let (id, _) = shop.reserve(300, 300).unwrap();
