@@ -35,6 +35,8 @@ pub const GAPS: RulesVersion = BILLING;
 pub(crate) const SERIES_EDITS: RulesVersion = BILLING;
 /// Totals track when share holders may have unflushed charges.
 pub(crate) const UNFLUSHED_SPANS: RulesVersion = BILLING;
+/// Reservations can change the totals of a limit that has lost its `keep`.
+pub(crate) const ENDED_SERIES_CORRECTIONS: RulesVersion = BILLING;
 /// A late charge follows its chain. Before, each link counts as a separate limit.
 pub(crate) const LATE_CHAINS: RulesVersion = BILLING;
 /// A correction's own time determines its window. Before, the windows of its charge do.
@@ -56,7 +58,12 @@ pub(crate) const GAP_CAUSES: RulesVersion = HOLDS;
 /// A total inherits the refusals of unknown customers if it is created out of order, or for an
 /// account that was recorded after the refusal.
 pub(crate) const LATE_UNKNOWN_CUSTOMERS: RulesVersion = HOLDS;
+/// The totals of a limit that has lost its `keep` still get gaps.
 pub(crate) const ENDED_SERIES_GAPS: RulesVersion = HOLDS;
+/// Such totals also take refunds that do not name their charge.
+pub(crate) const ENDED_SERIES_SUBTRACTIONS: RulesVersion = HOLDS;
+/// Carried units record their original window.
+pub(crate) const CARRY_ORIGINS: RulesVersion = HOLDS;
 /// A balance or link that loses its `keep` continues to use that retention period.
 pub(crate) const PAYMENT_RETENTION: RulesVersion = HOLDS;
 /// A link's first total takes its customer's name and gaps from the other links.

@@ -404,9 +404,13 @@ impl Billing {
         now: Now,
         payments: &mut Payments<'_>,
     ) -> Vec<LimitAdjustment> {
+        if matches!(amend, Amend::Set(_)) {
+            return Vec::new();
+        }
+
         let by_link = links
             .iter()
-            .filter_map(|link| self.totals.amendment_delta(link, amend, wall_time_stepped, now));
+            .map(|link| self.totals.amendment_delta(link, amend, wall_time_stepped, now));
         // All links are amended in one window: the latest that any link finds. `None` sorts first.
         let Some(added) = by_link.max_by_key(|added| added.window) else { return Vec::new() };
         let before: Vec<_> = links.iter().map(|link| payments.read(link, now)).collect();

@@ -45,6 +45,11 @@ impl Window {
         (earliest..window.ends_at).contains(&second).then_some(window)
     }
 
+    /// Returns the window of `charge` that contains `second`, if the charge carries that window.
+    pub(crate) fn containing(charge: &Charge, second: u32) -> Option<Self> {
+        Self::at(charge, second).filter(|window| window.contains(second))
+    }
+
     pub fn contains(self, second: u32) -> bool {
         (self.opens_at..self.ends_at).contains(&second)
     }

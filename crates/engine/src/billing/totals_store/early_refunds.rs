@@ -28,8 +28,13 @@ use super::{TotalKey, Totals, lock, saturating_signed};
 impl Totals {
     /// Returns whether late charges can arrive. Sync states exist only in a cluster, and only from
     /// format 7 on.
-    pub(super) fn is_replicated(&self) -> bool {
+    fn is_replicated(&self) -> bool {
         !lock(&self.head).sync_states.is_empty()
+    }
+
+    /// Returns whether a refund must allow for a late charge that has yet to arrive.
+    pub(super) fn expects_early_refunds(&self) -> bool {
+        self.rules_version() >= rules::EARLY_REFUNDS && self.is_replicated()
     }
 
     /// Records that `units` of a refund reached `link` because a later link had not paid them, and

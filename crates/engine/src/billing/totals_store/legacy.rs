@@ -2,29 +2,52 @@
 //! release 0.3.0 is in `totals/legacy/format_5.rs`.
 
 use crate::billing::totals::{
-    Customer, Gap, GapScope, SavedTotals, Span, TotalsEvent, TotalsPosting, is_billed,
+    Customer, Gap, GapScope, SavedTotals, Span, TotalsEvent, TotalsPosting, Window, is_billed,
     to_epoch_secs,
 };
 use crate::charge::{Amend, Charge, LimitId};
 use crate::decision::Verdict;
-use crate::growth_budget::TotalsHeadroom;
+use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
 use crate::rules;
-use crate::time::Now;
+use crate::time::{Nanos, Now};
 
-use super::{TotalKey, Totals, lock};
+use super::{Totals, TotalsDelta, lock};
 
 impl Totals {
+    /// Posts an amendment as release 0.3.0 does. A limit without `keep` takes no corrections, and
+    /// only a refund can reach a window that its charge does not carry.
+    ///
+    /// Payments need no such variant, because no entry below apply version 8 has any.
+    pub(super) fn post_amendment_as_format_5(
+        &self,
+        charge: &Charge,
+        amend: Amend,
+        stepped: Nanos,
+        now: Now,
+        growth_budget: &GrowthBudget,
+    ) -> Option<TotalsPosting> {
+        self.series_of(charge.limit)?;
+        let delta = self.amendment_delta(charge, amend, stepped, now);
+        let window = match amend {
+            Amend::Refund { .. } => delta.window,
+            Amend::Late(admitted) => Window::at(charge, to_epoch_secs(admitted.calendar)),
+            _ => Window::at(charge, to_epoch_secs(now.calendar())),
+        };
+        self.add(charge, TotalsDelta { window, ..delta }, now, growth_budget)
+    }
+
     pub(super) fn add_as_format_5(
         &self,
-        name: TotalKey,
-        units: i64,
+        charge: &Charge,
+        TotalsDelta { window, units, .. }: TotalsDelta,
         at: Now,
         headroom: TotalsHeadroom,
     ) -> Option<TotalsPosting> {
-        let TotalKey { series, key, window } = name;
+        let series = self.series_of(charge.limit)?;
+        let window = window?;
         let mut head = lock(&self.head);
         let mut has_capacity = units < 0;
-        let changed = self.update_customer(&mut head, key, |customer| {
+        let changed = self.update_customer(&mut head, charge.key, |customer| {
             if units > 0 && headroom == TotalsHeadroom::Any {
                 customer.get_or_insert_with(|| Customer::new(series, 0));
             }
@@ -80,15 +103,6 @@ impl Totals {
             gap
         } else {
             Gap { cause: gap.cause.in_format_6(), ..gap }
-        }
-    }
-
-    /// Returns whether `amend` applies to existing totals of a limit that is no longer retained.
-    pub(super) fn corrects_unretained(&self, amend: Amend) -> bool {
-        match amend {
-            Amend::Late(_) | Amend::Refund { .. } => self.rules_version() >= rules::BILLING,
-            Amend::Subtract(_) => self.rules_version() >= rules::HOLDS,
-            Amend::Add(_) | Amend::AddCost | Amend::Set(_) => false,
         }
     }
 }

@@ -23,11 +23,15 @@
 //! leader refuses the command (see `admit_total`). A command that is applied therefore always gets
 //! its total on a strict limit, even if memory has filled up since.
 
+mod amendments;
 mod early_refunds;
 mod gaps;
 mod legacy;
+mod new_links;
 mod posting;
 mod prefetch;
+mod queries;
+mod reservations;
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -395,40 +399,6 @@ impl Totals {
         for series in head.series.values_mut().filter(|series| series.api == api) {
             extend_refusals_to_all(&mut series.record, 0);
         }
-    }
-
-    /// Gives the total of `key` the gaps of refused unknown customers, unless another link shows
-    /// that the customer was known.
-    fn inherit_refusals(&self, key: Key, window: Window, links: &[Charge]) {
-        let Some(series) = self.series_of_total(key, Some(window)) else { return };
-        if links.iter().any(|link| self.was_known(link, window)) {
-            return;
-        }
-
-        let mut head = lock(&self.head);
-        let Some(series) = head.series.get(&series) else { return };
-        let gaps: Vec<Gap> = series.record.refused_unknown.within(window).collect();
-        self.update_customer(&mut head, key, |customer| {
-            if let Some(customer) = customer {
-                for gap in gaps {
-                    customer.record_gap(window, gap);
-                }
-            }
-        });
-    }
-
-    /// Returns whether `link` shows that its customer cannot have been refused as unknown in
-    /// `window`.
-    fn was_known(&self, link: &Charge, window: Window) -> bool {
-        let pays_first = link.on.chain_position().is_some_and(|link| link.rank == 0);
-        let was_known = self.with_customer(link.key, |customer| {
-            let is_first_link_without_gaps = pays_first && customer.own_gaps(window).is_empty();
-            customer
-                .totals
-                .first()
-                .is_some_and(|first| first.window < window || is_first_link_without_gaps)
-        });
-        was_known == Some(true)
     }
 
     fn headroom_for(
