@@ -33,6 +33,7 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tollkeeper_disk::{LastApplied, PendingSnapshot};
 use tollkeeper_engine::batch::{CommandBatch, CommandDetails};
+use tollkeeper_engine::billing::BillingCommand;
 use tollkeeper_engine::billing::totals::to_epoch_secs;
 use tollkeeper_engine::rules::{self, RulesVersion};
 use tollkeeper_engine::shares::ShareBound;
@@ -269,14 +270,15 @@ impl StateMachine {
     /// Passes the current members to the usage totals. `before` is the time of the previous entry,
     /// in Unix seconds.
     fn sync_members(&mut self, before: u32) {
-        let totals = self.host.state().totals();
-        if totals.is_in_use() {
+        let state = self.host.state();
+        if state.totals().is_in_use() {
             self.scratch.members.clear();
             self.scratch
                 .members
                 .extend(self.membership.membership().nodes().map(|(node, _)| *node));
-            totals.sync_members(&self.scratch.members, before, self.now);
-            totals.record_proposers(&self.scratch.proposers, self.now);
+            let Scratch { members, proposers, .. } = &self.scratch;
+            let now = self.now;
+            state.apply_billing(BillingCommand::SyncMembers { members, proposers, before, now });
         }
         self.scratch.proposers.clear();
     }

@@ -4,6 +4,7 @@
 //! Random input almost never has valid checksums, so the targets usually repair them first.
 
 use tollkeeper_engine::batch::{Command, CommandDetails, Operands};
+use tollkeeper_engine::billing::BillingCommand;
 use tollkeeper_engine::billing::credits::{Balance, CreditChange, NewGrant};
 use tollkeeper_engine::billing::totals::{
     RetainedLimit, SavedTotals, from_epoch_secs, to_epoch_secs,
@@ -65,7 +66,7 @@ pub(crate) fn snapshot(input: &[u8]) {
     for (key, balance) in credits.iter().take(USED_RECORDS_MAX) {
         state.statement(balance.series, key, now);
         for change in follow_up_credit_changes(key, balance) {
-            let _ = state.credits().apply(&change, to_epoch_secs(now.calendar()));
+            let _ = state.credits_mut().apply(&change, to_epoch_secs(now.calendar()));
         }
     }
 
@@ -111,7 +112,7 @@ fn exercise_totals(state: &State, totals: &SavedTotals, now: Now) {
         series: series.clone(),
         charged_since: None,
     });
-    state.totals().set_retained_limits(kept.collect(), second);
+    state.apply_billing(BillingCommand::SetRetainedLimits(kept.collect(), second));
 
     let finality = state.finality(now);
     for (key, customer) in totals.customers() {
@@ -121,7 +122,12 @@ fn exercise_totals(state: &State, totals: &SavedTotals, now: Now) {
             finality.is_final(series, key, total.window);
         }
     }
-    state.totals().sync_members(&[1], second, now);
+    state.apply_billing(BillingCommand::SyncMembers {
+        members: &[1],
+        proposers: &[],
+        before: second,
+        now,
+    });
 }
 
 fn exercise_sessions(state: &State, sessions: &[SavedSession], now: Now) {
@@ -275,9 +281,9 @@ fn apply_credit_changes(changes: &[CreditChanges]) {
             now = Now::new(now.time, from_epoch_secs(*at));
             for change in credit_changes {
                 if is_replay {
-                    state.credits().replay(change, *at);
+                    state.credits_mut().replay(change, *at);
                 } else {
-                    let _ = state.credits().apply(change, *at);
+                    let _ = state.credits_mut().apply(change, *at);
                 }
             }
             state.expire(&mut DecisionClock::at(now));

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use tollkeeper_cluster::saved_window_offset;
 use tollkeeper_disk::{ChangeRecord, DataDirectory, LimitName, RestoreFrom};
 use tollkeeper_engine::batch::{Command, CommandDetails, Operands, Outcome};
+use tollkeeper_engine::billing::BillingCommand;
 use tollkeeper_engine::billing::totals::SeriesId;
 use tollkeeper_engine::charge::{Amend, Charge, LimitId};
 use tollkeeper_engine::key::Seed;
@@ -81,10 +82,10 @@ pub(super) fn restore(
     restore_outcome.series = series_ids(state);
     state.observe_time(restore_outcome.snapshot_time);
     if source == RestoreFrom::Previous {
-        state.totals().record_restore(wall);
+        state.apply_billing(BillingCommand::RecordRestore(wall));
     }
 
-    state.credits().set_low_thresholds(policy.low_balance_thresholds());
+    state.apply_billing(BillingCommand::SetLowThresholds(policy.low_balance_thresholds()));
     restore_changes(data_directory, &mut restore_outcome, policy, state, wall)?;
     check_balances(state, policy).map_err(|error| StartError::Refused(error.to_string()))?;
 
@@ -196,7 +197,7 @@ fn restore_changes(
             OperatorChange::Credits(ref credits) => {
                 if record.number > last_in_snapshot {
                     for order in &credits.changes {
-                        state.credits().replay(order, credits.at);
+                        state.credits_mut().replay(order, credits.at);
                     }
                 }
                 restore_outcome.counter_changes.push(record);

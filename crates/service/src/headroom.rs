@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use tollkeeper_engine::billing::BillingCommand;
 use tollkeeper_engine::billing::totals::{
     Customer, RetainedLimit, Series, SeriesExtensions, to_epoch_secs,
 };
@@ -122,10 +123,12 @@ pub(crate) fn configure_totals(
             charged_since: (was_charged(limit.id) || may_be_renamed).then_some(opened_at),
         })
     });
-    state.totals().set_retained_limits(with_totals.collect(), to_epoch_secs(now));
+    let retained = with_totals.collect();
+    state.apply_billing(BillingCommand::SetRetainedLimits(retained, to_epoch_secs(now)));
 
     let strict = policy.api_limits().filter(|(_, limit)| fails_closed(limit));
-    state.totals().set_strict(&strict.map(|(_, limit)| limit.id).collect());
+    let strict = strict.map(|(_, limit)| limit.id).collect();
+    state.apply_billing(BillingCommand::SetStrictLimits(strict));
     state.update_billing_reserve();
 }
 

@@ -87,6 +87,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::{ArcSwap, Guard};
 use tollkeeper_engine::batch::{Command, CommandBatch, CommandDetails, Operands};
+use tollkeeper_engine::billing::BillingCommand;
 use tollkeeper_engine::billing::finality::Finality;
 use tollkeeper_engine::billing::totals::to_epoch_secs;
 use tollkeeper_engine::charge::Charge;
@@ -207,7 +208,9 @@ impl Service {
         // was compiled with.
         let operator = OperatorContext::new(&mut loaded)?;
         cap_limits(&state, &loaded.policy);
-        state.credits().set_low_thresholds(loaded.policy.low_balance_thresholds());
+        state.apply_billing(BillingCommand::SetLowThresholds(
+            loaded.policy.low_balance_thresholds(),
+        ));
         configure_totals(&state, &loaded.policy, loaded.loaded_at, |limit| {
             table.keys_of(limit) > 0
         });

@@ -34,6 +34,7 @@ use crate::table::{DecisionClock, Pinned};
 use crate::time::{Nanos, Now, WindowTime};
 
 use super::adjustment::LimitAdjustment;
+use super::command::BillingCommand;
 use super::credits::{Balance, CreditLedger, Credits, SavedCredits};
 use super::holds::{CustomerId, SavedHolds};
 use super::payment::{
@@ -44,7 +45,7 @@ use super::totals::{
     ApiMemory, Customer, Gap, GapCause, GapScope, SavedTotals, SeriesId, Span, TotalsEvent,
     TotalsPosting, Window, to_epoch_secs,
 };
-use super::totals_store::{Totals, saturating_signed};
+use super::totals_store::{Totals, TotalsWriter, saturating_signed};
 
 /// The maximum percentage of memory that is kept free for future grants.
 const GRANTS_RESERVE_PERCENT: u64 = 10;
@@ -55,7 +56,7 @@ pub struct Billing {
     credits: Box<Metered<Credits>>,
     /// The balances of `credits`, and the holds. Payments use the ledger without locking `credits`.
     ledger: Arc<CreditLedger>,
-    totals: Totals,
+    totals: TotalsWriter,
 }
 
 /// Construction and queries.
@@ -65,12 +66,17 @@ impl Billing {
         Self {
             ledger: credits.ledger(),
             credits: Box::new(Metered::new(credits)),
-            totals: Totals::new(version.clone()),
+            totals: TotalsWriter::new(version.clone()),
         }
     }
 
     #[inline]
     pub(crate) fn totals(&self) -> &Totals {
+        &self.totals
+    }
+
+    #[cfg(test)]
+    pub(crate) fn totals_writer(&self) -> &TotalsWriter {
         &self.totals
     }
 
@@ -131,6 +137,17 @@ impl Billing {
         if self.totals.is_in_use() {
             self.totals.post_check(charges, readings, decision, growth_budget);
         }
+    }
+
+    #[inline(always)]
+    pub(crate) fn try_add_to_last_total(
+        &self,
+        key: Key,
+        units: u64,
+        now: u32,
+        name_mask: u16,
+    ) -> bool {
+        self.totals.try_add_to_last_total(key, units, now, name_mask)
     }
 
     /// Decides and books a check that has payments.
@@ -556,8 +573,29 @@ impl Billing {
     }
 }
 
-/// Totals events, quota share holders and periodic maintenance.
+/// Commands, totals events, quota share holders and periodic maintenance.
 impl Billing {
+    pub(crate) fn apply(&self, command: BillingCommand<'_>) {
+        use BillingCommand::*;
+
+        match command {
+            SetRetainedLimits(limits, now) => self.totals.set_retained_limits(limits, now),
+            SetStrictLimits(limits) => self.totals.set_strict(&limits),
+            SetLowThresholds(thresholds) => self.credits().set_low_thresholds(thresholds),
+            RecordIdentity { api } => self.totals.record_new_identity(api),
+            RecordRestore(now) => self.totals.record_restore(now),
+            RecordCrash(now) => self.totals.record_crash(now),
+            SyncMembers { members, proposers, before, now } => {
+                self.totals.sync_members(members, before, now);
+                self.totals.record_proposers(proposers, now);
+            }
+            Event(event, now, mut budget) => self.totals.apply_event(event, now, &mut budget),
+            PostCharge { charge, units, now, growth_budget } => {
+                self.totals.post_charge(charge, units, now, &growth_budget);
+            }
+        }
+    }
+
     /// Decodes and applies a sequence of [`TotalsEvent`]s, stopping at the first invalid one.
     #[inline(never)]
     pub(crate) fn apply_events(

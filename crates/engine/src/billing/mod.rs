@@ -4,7 +4,9 @@
 //! records that last, and that equal what was served.
 //!
 //! A plain rate-limit check needs none of this, so skip this directory when following one. The
-//! [state](crate::state) reaches billing only through [`Billing`], so start there.
+//! [state](crate::state) reaches billing only through [`Billing`], so start there. Other crates
+//! read through [`totals_store::Totals`] and [`credits::Credits`], and make changes with a
+//! [`BillingCommand`] or a [`credits::CreditChange`].
 //!
 //! | module | contents |
 //! | --- | --- |
@@ -21,6 +23,9 @@
 
 #[cfg(not(table_model))]
 mod interface;
+
+#[cfg(not(table_model))]
+mod command;
 
 pub mod totals;
 
@@ -44,6 +49,8 @@ pub mod finality;
 #[cfg(all(test, not(table_model)))]
 mod tests;
 
+#[cfg(not(table_model))]
+pub use command::BillingCommand;
 #[cfg(not(table_model))]
 pub use interface::Billing;
 #[cfg(not(table_model))]

@@ -12,7 +12,7 @@ use crate::billing::totals::{
     Customer, FINAL_AFTER, Gap, GapCause, Gaps, PAGES, RetainedLimit, SavedTotals, Series,
     SeriesId, Span, Total, TotalsEvent, Window, to_epoch_secs,
 };
-use crate::billing::totals_store::Totals;
+use crate::billing::totals_store::TotalsWriter;
 use crate::charge::{Amend, Charge, LimitId};
 use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
 use crate::key::{Key, Seed};
@@ -58,7 +58,7 @@ impl Node {
         let series = Series { keep: 3 * DAY, ..Series::default() };
         let kept = RetainedLimit { limit: LIMIT, id: SERIES, series, charged_since: None };
         self.state
-            .totals()
+            .totals_writer()
             .set_retained_limits(is_kept.then_some(kept).into_iter().collect(), self.second());
     }
 
@@ -279,9 +279,9 @@ proptest! {
         let mut node = Node::at_noon();
         for (customer, cost, pause) in checks {
             node.check(customer, cost);
-            node.state.totals().apply_event(TotalsEvent::Name { key: key(customer), name_mask: 1, name: &name }, node.now, &mut GrowthBudget::default());
+            node.state.totals_writer().apply_event(TotalsEvent::Name { key: key(customer), name_mask: 1, name: &name }, node.now, &mut GrowthBudget::default());
             node.pass(pause);
-            (cost == 1).then(|| node.state.totals().record_crash(node.now.utc));
+            (cost == 1).then(|| node.state.totals_writer().record_crash(node.now.utc));
         }
         let (saved, mut bytes) = (node.state.totals().snapshot(), Vec::new());
         saved.encode_head(&mut bytes);
@@ -294,7 +294,7 @@ proptest! {
             read.insert(key, customer);
         }
         prop_assert!(rest.is_empty() && read.customers().eq(saved.customers()));
-        let restored = Totals::new(crate::rules::SharedRulesVersion::latest());
+        let restored = TotalsWriter::new(crate::rules::SharedRulesVersion::latest());
         restored.restore(read);
         prop_assert_eq!(&restored.head().series, &saved.series);
         prop_assert_eq!(restored.bytes(), node.state.totals().bytes());

@@ -385,7 +385,7 @@ fn keep(node: &Node, series: [u64; 2]) {
         series: Series { keep: 40 * DAY as u32, ..Series::default() },
         charged_since: None,
     });
-    node.state.totals().set_retained_limits(kept.collect(), START as u32);
+    node.state.totals_writer().set_retained_limits(kept.collect(), START as u32);
 }
 
 /// Returns the first epoch's numbering, in which the id `limit` has passed to another limit.

@@ -31,12 +31,12 @@ use alloc::sync::Arc;
 use core::ops::{Deref, DerefMut};
 
 use super::batch::{CommandBatch, CommandDetails, GROWTH_BUDGET_INDEXES, Operands, Outcomes};
-use super::billing::Billing;
 use super::billing::credits::Credits;
 use super::billing::finality::Finality;
 use super::billing::payment::{Statement, has_payment};
 use super::billing::totals::SeriesId;
 use super::billing::totals_store::Totals;
+use super::billing::{Billing, BillingCommand};
 use super::charge::{Charge, LimitId};
 use super::command::{Command, Outcome};
 use super::decision::{Decision, Refusal, Verdict};
@@ -599,15 +599,40 @@ impl State {
 }
 
 impl State {
+    /// Returns the usage totals, for reading.
     #[inline]
     pub fn totals(&self) -> &Totals {
         self.billing.totals()
     }
 
-    /// Locks the prepaid balances, to grant or revoke credits. A cluster may change them only while
-    /// applying its log.
-    pub fn credits(&self) -> impl DerefMut<Target = Credits> {
+    #[cfg(test)]
+    pub(crate) fn totals_writer(&self) -> &super::billing::totals_store::TotalsWriter {
+        self.billing.totals_writer()
+    }
+
+    /// Locks the prepaid balances for reading.
+    pub fn credits(&self) -> impl Deref<Target = Credits> {
         self.billing.credits()
+    }
+
+    /// Locks the prepaid balances, to apply an operator's [`CreditChange`]s or to drain their
+    /// events. A cluster may change balances only while applying its log.
+    ///
+    /// [`CreditChange`]: crate::billing::credits::CreditChange
+    pub fn credits_mut(&self) -> impl DerefMut<Target = Credits> {
+        self.billing.credits()
+    }
+
+    /// Applies a billing command. All replicas must call this at the same log entry.
+    pub fn apply_billing(&self, command: BillingCommand<'_>) {
+        self.billing.apply(command);
+    }
+
+    /// Adds the units of a check that has bypassed the state to the customer's last total. Returns
+    /// false, and adds nothing, unless that total is current and its name matches `name_mask`.
+    #[inline(always)]
+    pub fn try_add_to_last_total(&self, key: Key, units: u64, now: u32, name_mask: u16) -> bool {
+        self.billing.try_add_to_last_total(key, units, now, name_mask)
     }
 
     /// Returns the units of the chain limit `link` that open holds make unavailable to a new

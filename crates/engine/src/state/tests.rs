@@ -124,7 +124,7 @@ fn a_mass_expiry_takes_small_steps_and_loses_no_low_balance_event() {
     const CUSTOMERS: u64 = 17_000;
     let state = State::new(9, &SEED);
     let series = crate::billing::totals::SeriesId(1);
-    state.credits().set_low_thresholds([(series, 0)].into());
+    state.credits_mut().set_low_thresholds([(series, 0)].into());
     for number in 0..CUSTOMERS {
         let grant = NewGrant {
             debt: 0,
@@ -137,12 +137,12 @@ fn a_mass_expiry_takes_small_steps_and_loses_no_low_balance_event() {
             expires_at: Some(9),
             reason: Box::default(),
         };
-        state.credits().apply(&CreditChange::Grant(grant), 1).unwrap();
+        state.credits_mut().apply(&CreditChange::Grant(grant), 1).unwrap();
     }
 
     let steps = (0..).take_while(|_| state.expire(&mut DecisionClock::at(at(10_000)))).count();
     assert!(steps as u64 > CUSTOMERS / 100);
-    let events = state.credits().drain_low_balance_events();
+    let events = state.credits_mut().drain_low_balance_events();
     assert_eq!((events.queue.len() as u64, events.dropped), (CUSTOMERS, 0));
 }
 

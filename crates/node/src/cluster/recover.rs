@@ -20,6 +20,7 @@ use tollkeeper_disk::{
     STAGING_DIRECTORY, SnapshotHeader, VerifiedSnapshot, format_id, has_instance, has_log,
     install_staged, lock, lock_empty, map_file, move_node_files, remove_staging,
 };
+use tollkeeper_engine::billing::BillingCommand;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::time::{Now, UtcTime, WindowOffset};
 use tollkeeper_platform::clock;
@@ -326,7 +327,7 @@ fn prepare(
         host.state().set_clock(table);
     }
     host.state().write_off_share_holders(now);
-    host.state().totals().record_restore(wall_now);
+    host.state().apply_billing(BillingCommand::RecordRestore(wall_now));
 
     let mut point = SnapshotPoint::standalone(now, *wall, 0);
     if let RestoreTarget::Cluster { node, peer, .. } = restore_target {

@@ -8,7 +8,10 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use tollkeeper_engine::billing::totals::{Gap, GapCause, GapScope, Span, to_epoch_secs};
+use tollkeeper_engine::billing::BillingCommand;
+use tollkeeper_engine::billing::totals::{
+    Gap, GapCause, GapScope, Span, TotalsEvent, to_epoch_secs,
+};
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::growth_budget::GrowthBudget;
 use tollkeeper_platform::logging;
@@ -36,10 +39,10 @@ pub(crate) fn record_start(data: &Path, service: &Service) {
 /// Records a gap for the usage that a crash may have lost. If no snapshot contains totals, the gap
 /// goes back to `started_at`, in Unix seconds.
 fn record_crash_gap(core: &Core, started_at: u32) {
-    let totals = core.state().totals();
+    let state = core.state();
     let now = core.now();
-    totals.record_crash(now.calendar());
-    if totals.head().last_applied_second > 0 {
+    state.apply_billing(BillingCommand::RecordCrash(now.calendar()));
+    if state.totals().head().last_applied_second > 0 {
         return;
     }
 
@@ -48,7 +51,8 @@ fn record_crash_gap(core: &Core, started_at: u32) {
     // `LimitId::INLINE` stands in for limits that have since been removed from the policy.
     let loaded = core.loaded();
     for limit in loaded.policy.limits().iter().map(|limit| limit.id).chain([LimitId::INLINE]) {
-        totals.record_gap(GapScope::all(limit), gap, now, &GrowthBudget::NONE);
+        let event = TotalsEvent::Gap(GapScope::all(limit), gap);
+        state.apply_billing(BillingCommand::Event(event, now, GrowthBudget::NONE));
     }
 }
 

@@ -50,7 +50,7 @@ impl<'a> TestGrants<'a> {
             expires_at: step.expires.map(|span| to_epoch_secs(self.start.after(span))),
             reason: Box::default(),
         });
-        self.state.credits().apply(&change, to_epoch_secs(now))?;
+        self.state.credits_mut().apply(&change, to_epoch_secs(now))?;
         Ok(())
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use tollkeeper_engine::batch::{CommandBatch, LogHealth, Outcomes, SubmitError};
+use tollkeeper_engine::billing::BillingCommand;
 use tollkeeper_engine::billing::totals::{
     Gap, GapCause, GapScope, Span, TotalsEvent, to_epoch_secs,
 };
@@ -74,11 +75,8 @@ impl<'a> DeferredWrites<'a> {
             self.lock().enqueue_event(event);
             self.local.notify_deferred_writes();
         } else {
-            self.core.state.totals().apply_event(
-                event,
-                self.core.now(),
-                &mut self.core.growth_budget(),
-            );
+            let command = BillingCommand::Event(event, self.core.now(), self.core.growth_budget());
+            self.core.state.apply_billing(command);
         }
     }
 

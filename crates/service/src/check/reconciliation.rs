@@ -164,11 +164,10 @@ impl DeferredWrites<'_> {
                 ));
             }
         }
-        self.core.state.totals().apply_events(
-            &request.name_events,
-            self.core.now(),
-            &mut self.core.growth_budget(),
-        );
+        let mut names = &request.name_events[..];
+        while let Some(name) = TotalsEvent::decode(&mut names) {
+            self.enqueue_event(name);
+        }
     }
 
     /// Removes from the bill a request that was allowed at `charged` but will not be served.

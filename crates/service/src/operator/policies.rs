@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tollkeeper_engine::billing::BillingCommand;
 use tollkeeper_engine::time::UtcTime;
 use tollkeeper_platform::metrics::cells::Cells;
 use tollkeeper_policy::{
@@ -212,7 +213,8 @@ impl Policies<'_> {
         }
 
         cap_limits(&self.core.state, &policy);
-        self.core.state.credits().set_low_thresholds(policy.low_balance_thresholds());
+        let thresholds = policy.low_balance_thresholds();
+        self.core.state.apply_billing(BillingCommand::SetLowThresholds(thresholds));
 
         // A limit that the old policy also had may have been charged before its totals begin.
         let old_names: BTreeSet<_> =

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tollkeeper_engine::billing::BillingCommand;
 use tollkeeper_engine::billing::credits::CreditChangeOutcome;
 use tollkeeper_policy::maxima::PRINCIPALS_MAX;
 use tollkeeper_policy::{
@@ -174,7 +175,7 @@ impl Records<'_> {
             }
         }
         for api in apis {
-            self.core.state.totals().record_new_identity(api);
+            self.core.state.apply_billing(BillingCommand::RecordIdentity { api });
         }
     }
 
@@ -310,7 +311,7 @@ impl Records<'_> {
         // Under this lock, a snapshot has both the credit changes and their sequence number, or
         // neither.
         let queue = self.change_queue.lock();
-        let mut credits = self.core.state.credits();
+        let mut credits = self.core.state.credits_mut();
         // Collect earlier events first, so that only the events from this change are filtered
         // below.
         self.operator.low_balances.collect(&mut credits);

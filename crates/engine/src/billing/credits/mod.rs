@@ -140,7 +140,7 @@ impl Credits {
     }
 
     /// Sets each limit's low-balance threshold. All replicas must do so at the same log entry.
-    pub fn set_low_thresholds(&mut self, thresholds: BTreeMap<SeriesId, u64>) {
+    pub(crate) fn set_low_thresholds(&mut self, thresholds: BTreeMap<SeriesId, u64>) {
         self.ledger.low_balance.set_thresholds(thresholds);
     }
 

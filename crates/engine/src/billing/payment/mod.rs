@@ -45,7 +45,7 @@ use alloc::vec::Vec;
 use crate::billing::credits::{CreditLedger, Draw};
 use crate::billing::holds::{CustomerId, LockedCustomers};
 use crate::billing::totals::{SeriesId, to_epoch_secs};
-use crate::billing::totals_store::Totals;
+use crate::billing::totals_store::{Totals, TotalsWriter};
 use crate::charge::Charge;
 use crate::decision::{Reading, Refusal};
 use crate::delay::MaxDelay;
@@ -69,7 +69,7 @@ pub use held::Statement;
 pub(crate) struct Payments<'a> {
     pub(crate) pinned: &'a Pinned<'a>,
     pub(crate) ledger: &'a CreditLedger,
-    pub(crate) totals: &'a Totals,
+    pub(crate) totals: &'a TotalsWriter,
     pub(crate) growth_budget: GrowthBudget,
     /// The locks ensure that no link of these customers changes between being read and being
     /// charged.
@@ -84,7 +84,7 @@ impl<'a> Payments<'a> {
     pub(crate) fn new(
         pinned: &'a Pinned<'a>,
         ledger: &'a CreditLedger,
-        totals: &'a Totals,
+        totals: &'a TotalsWriter,
         growth_budget: &GrowthBudget,
     ) -> Self {
         let customers = LockedCustomers::default();

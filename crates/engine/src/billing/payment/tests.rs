@@ -62,7 +62,7 @@ fn a_refund_lowers_the_total_of_a_balance_that_was_given_up() {
     let mut shop = Shop::new([PLAN, OVERAGE]);
     shop.grant(1, 30, None).unwrap();
     assert_eq!(shop.check(80), Some([60, 20, 0]));
-    shop.state.credits().apply(&CreditChange::DeleteBalances(CREDITS), shop.second()).unwrap();
+    shop.state.credits_mut().apply(&CreditChange::DeleteBalances(CREDITS), shop.second()).unwrap();
 
     let refund = Command::Amend { charges: 3, amend: Amend::Subtract(25), id: None };
     shop.apply(refund, &shop.links(0), None);
@@ -201,7 +201,7 @@ fn a_grant_that_is_exhausted_frees_capacity_for_another() {
 #[test]
 fn a_balance_is_low_once_until_a_grant_lifts_it() {
     let mut shop = Shop::new([0, 0]);
-    shop.state.credits().set_low_thresholds([(shop::CREDITS, 10)].into());
+    shop.state.credits_mut().set_low_thresholds([(shop::CREDITS, 10)].into());
     shop.grant(1, 30, None).unwrap();
     shop.check(19);
     shop.check(1);
@@ -211,7 +211,7 @@ fn a_balance_is_low_once_until_a_grant_lifts_it() {
     shop.grant(3, 50, Some(MIDNIGHT)).unwrap();
     shop.pass(60);
 
-    let queue = shop.state.credits().drain_low_balance_events().queue;
+    let queue = shop.state.credits_mut().drain_low_balance_events().queue;
     assert_eq!(
         queue.iter().map(|event| (event.grant_count, event.balance)).collect::<Vec<_>>(),
         [(1, 10), (3, 7)]
@@ -264,7 +264,7 @@ fn a_settlement_needs_no_capacity_and_finds_the_name() {
     let mut shop = Shop::new([PLAN, OVERAGE]);
     let (id, _) = shop.reserve(0, 0).unwrap();
     let name = TotalsEvent::Name { key: key(0), name_mask: 1, name: b"acme" };
-    shop.state.totals().apply_event(name, shop.now, &mut GrowthBudget::default());
+    shop.state.totals_writer().apply_event(name, shop.now, &mut GrowthBudget::default());
     shop.state.table().set_limit_cap(LimitId(3), 0);
     shop.details.growth_budget = GrowthBudget::NONE;
     shop.pass(4);
@@ -286,7 +286,7 @@ fn a_settlement_needs_no_capacity_and_finds_the_name() {
 fn a_settlement_is_booked_after_the_policy_has_lost_its_links() {
     let mut shop = Shop::new([PLAN, OVERAGE]);
     let (id, _) = shop.reserve(1, 1).unwrap();
-    shop.state.totals().set_retained_limits(Vec::new(), shop.second());
+    shop.state.totals_writer().set_retained_limits(Vec::new(), shop.second());
     shop.settle(id, 100);
     assert_eq!(shop.totals()[0], [60, 0, 40]);
 }
@@ -297,7 +297,7 @@ fn a_settlement_leaves_a_gap_if_its_balance_was_given_up() {
     shop.grant(1, 30, None).unwrap();
     let (id, _) = shop.reserve(9, 9).unwrap();
     shop.state
-        .credits()
+        .credits_mut()
         .apply(&crate::billing::credits::CreditChange::DeleteBalances(shop::CREDITS), 0)
         .unwrap();
     shop.settle(id, 9);
@@ -422,7 +422,7 @@ fn used_up_grants_stop_no_order_and_are_forgotten_in_the_end() {
 #[test]
 fn a_hold_counts_in_a_statement_but_sends_no_notice() {
     let mut shop = Shop::new([PLAN, 0]);
-    shop.state.credits().set_low_thresholds([(shop::CREDITS, 10)].into());
+    shop.state.credits_mut().set_low_thresholds([(shop::CREDITS, 10)].into());
     shop.grant(1, 30, None).unwrap();
     let (id, _) = shop.reserve(85, 85).unwrap();
     let statement = shop.state.statement(shop::CREDITS, key(1), shop.now).unwrap();
@@ -432,7 +432,7 @@ fn a_hold_counts_in_a_statement_but_sends_no_notice() {
     );
 
     shop.follow_up(&Step::Cancel(id));
-    assert_eq!(shop.state.credits().drain_low_balance_events().queue, []);
+    assert_eq!(shop.state.credits_mut().drain_low_balance_events().queue, []);
 }
 
 #[test]
@@ -457,7 +457,7 @@ fn a_refund_before_its_late_charge_gives_the_right_bill_or_a_gap() {
         (0..256).map(|n| [0, 2, 4, 6].map(|at| sizes[n >> at & 3]))
     {
         let mut shop = Shop::new([10, 100]);
-        shop.state.totals().sync_members(&[1, 2, 3], 0, shop.now);
+        shop.state.totals_writer().sync_members(&[1, 2, 3], 0, shop.now);
         shop.check(before).unwrap();
         let in_plan = alone.min(10_u64.saturating_sub(before));
         let mut late = vec![shop.links(in_plan)[0].without_chain()];
@@ -489,7 +489,7 @@ fn a_refund_before_its_late_charge_gives_the_right_bill_or_a_gap() {
 fn a_refund_of_the_middle_link_before_a_late_charge_leaves_a_gap() {
     for refunded in [0, 4] {
         let mut shop = Shop::new([10, 100]);
-        shop.state.totals().sync_members(&[1, 2, 3], 0, shop.now);
+        shop.state.totals_writer().sync_members(&[1, 2, 3], 0, shop.now);
         shop.grant(1, 50, None).unwrap();
         shop.check(60).unwrap();
         shop.amend(Amend::Subtract(refunded));

@@ -88,7 +88,7 @@ impl Trial {
                         GapScope::all(LIMIT),
                         Gap { cause: GapCause::NodeLost, span },
                     );
-                    self.node.state.totals().apply_event(
+                    self.node.state.totals_writer().apply_event(
                         gap_event,
                         self.node.now,
                         &mut GrowthBudget::default(),
@@ -173,7 +173,7 @@ fn a_payment_that_loses_its_keep_keeps_its_totals() {
     node.pass(2 * DAY);
     let series = Series { keep: UNLISTED_KEEP, ..Series::default() };
     let unlisted = RetainedLimit { limit: LIMIT, id: SERIES, series, charged_since: None };
-    node.state.totals().set_retained_limits(vec![unlisted], node.second());
+    node.state.totals_writer().set_retained_limits(vec![unlisted], node.second());
 
     (0..PAGES).for_each(|_| node.pass(1));
     assert_eq!(node.days(0), [(50, true)]);
@@ -189,7 +189,7 @@ fn a_lost_node_marks_the_series_that_its_limit_had_then() {
     }
     let series = Series { keep: 3 * DAY, ..Series::default() };
     let other_keys = RetainedLimit { limit: LIMIT, id: SeriesId(78), series, charged_since: None };
-    trial.node.state.totals().set_retained_limits(vec![other_keys], trial.node.second());
+    trial.node.state.totals_writer().set_retained_limits(vec![other_keys], trial.node.second());
 
     trial.apply_event(Event::Lose);
     assert_eq!(trial.node.days(0), [(1, false)]);

@@ -11,7 +11,7 @@ const LOST: u64 = 2;
 /// Returns a node whose cluster has last heard from both members at noon, ten minutes ago.
 fn cluster() -> Node {
     let mut node = Node::at_noon();
-    node.state.totals().sync_members(&[SURVIVOR, LOST], NOON, node.now);
+    node.state.totals_writer().sync_members(&[SURVIVOR, LOST], NOON, node.now);
     node.pass(600);
     node
 }
@@ -31,7 +31,7 @@ fn last_response(at: u32, flushed_until: u32) -> TotalsEvent<'static> {
 
 /// Removes the lost member, and returns the ends of its gap in seconds after noon.
 fn remove(node: &Node) -> Option<(u32, u32)> {
-    node.state.totals().sync_members(&[SURVIVOR], node.second(), node.now);
+    node.state.totals_writer().sync_members(&[SURVIVOR], node.second(), node.now);
     let head = node.state.totals().head();
     let gaps = head.series[&SERIES].record.gaps.all();
     let gap = gaps.iter().find(|gap| gap.cause == GapCause::NodeLost)?;
@@ -78,7 +78,7 @@ fn a_preview_without_a_time_of_death_ignores_an_earlier_statement() {
 #[test]
 fn a_gap_covers_a_batch_that_was_committed_after_the_death() {
     let mut node = cluster();
-    node.state.totals().record_proposers(&[LOST], node.now);
+    node.state.totals_writer().record_proposers(&[LOST], node.now);
     node.pass(600);
     send(&node, TotalsEvent::Died(LOST, NOON + 590));
     assert_eq!(remove(&node), Some((0, 601)), "the gap covers the late batch");
@@ -98,11 +98,11 @@ fn a_sync_state_keeps_its_released_encoding_until_format_8() {
     };
 
     node.state.reset_rules_version(rules::HOLDS);
-    node.state.totals().record_proposers(&[LOST], node.now);
+    node.state.totals_writer().record_proposers(&[LOST], node.now);
     assert_eq!(encoded(), 13);
 
     node.state.reset_rules_version(rules::CORRECTIONS);
-    node.state.totals().record_proposers(&[LOST], node.now);
+    node.state.totals_writer().record_proposers(&[LOST], node.now);
     send(&node, last_response(29, 27));
     send(&node, TotalsEvent::Died(LOST, NOON + 30));
     assert_eq!(encoded(), 25);

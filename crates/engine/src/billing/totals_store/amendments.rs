@@ -20,8 +20,8 @@
 //! # Limits without `keep`
 //!
 //! A limit that has lost its `keep` counts no new usage, but refunds and late charges still correct
-//! its existing totals. A correction that finds no total leaves a gap, except for a refund to a
-//! customer who has no totals at all.
+//! its existing totals. A correction that finds no total leaves a gap, unless its window is unknown
+//! or it refunds a customer who has no totals at all.
 
 use crate::billing::totals::{Customer, TotalsPosting, Window, to_epoch_secs};
 use crate::charge::{Amend, Charge};
@@ -29,9 +29,9 @@ use crate::growth_budget::GrowthBudget;
 use crate::rules;
 use crate::time::{Nanos, Now, SECOND, Timestamp};
 
-use super::{Totals, TotalsDelta, saturating_signed};
+use super::{TotalsDelta, TotalsWriter, saturating_signed};
 
-impl Totals {
+impl TotalsWriter {
     /// Posts an amendment. Returns where its units went, or `None` if nothing was posted.
     ///
     /// `stepped` is how far wall time was stepped forward since the original charge.

@@ -23,9 +23,9 @@ use crate::growth_budget::GrowthBudget;
 use crate::rules;
 use crate::time::Now;
 
-use super::{TotalKey, Totals, lock, saturating_signed};
+use super::{TotalKey, TotalsWriter, lock, saturating_signed};
 
-impl Totals {
+impl TotalsWriter {
     /// Returns whether late charges can arrive. Sync states exist only in a cluster, and only from
     /// format 7 on.
     fn is_replicated(&self) -> bool {
@@ -132,7 +132,7 @@ impl Totals {
     }
 }
 
-impl Totals {
+impl TotalsWriter {
     /// Records `posting` in the origins of the link's total, if the posting is a refund.
     pub(crate) fn record_refund(&self, link: &Charge, posting: Option<TotalsPosting>) {
         self.add_refund_to(link, posting, |origins| &mut origins.refunded);

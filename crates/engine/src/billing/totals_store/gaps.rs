@@ -35,7 +35,7 @@ use crate::rules;
 use crate::shares::QuotaShareHolder;
 use crate::time::{Now, UtcTime};
 
-use super::{TotalKey, Totals, TotalsDelta, lock};
+use super::{TotalKey, TotalsDelta, TotalsWriter, lock};
 
 /// The maximum number of disconnected nodes that are tracked. No cluster has this many members.
 const DISCONNECTED_MAX: usize = 1024;
@@ -46,17 +46,15 @@ const REMOVAL_NOTIFIED_WITHIN_SECS: u32 = 5;
 /// How far a gap extends beyond a time of death, to allow for an imprecise time and for clock skew.
 const DEATH_MARGIN_SECS: u32 = 1;
 
-impl Totals {
-    /// Applies a list of encoded events, up to the first one that fails to decode.
-    pub fn apply_events(&self, mut events: &[u8], now: Now, growth_budget: &mut GrowthBudget) {
-        while let Some(event) = TotalsEvent::decode(&mut events) {
-            self.apply_event(event, now, growth_budget);
-        }
-    }
-
+impl TotalsWriter {
     /// Applies one event. [`TotalsEvent::Account`] changes only `growth_budget`, for the next
     /// command.
-    pub fn apply_event(&self, event: TotalsEvent<'_>, now: Now, growth_budget: &mut GrowthBudget) {
+    pub(crate) fn apply_event(
+        &self,
+        event: TotalsEvent<'_>,
+        now: Now,
+        growth_budget: &mut GrowthBudget,
+    ) {
         match event {
             TotalsEvent::Name { key, name_mask, name } => self.set_name(key, name_mask, name),
             TotalsEvent::Mark(limit, span) => {
@@ -133,32 +131,15 @@ impl Totals {
         }
     }
 
-    /// Returns false if no series could be affected by a gap with this scope and span.
-    pub fn may_record_gap(&self, GapScope { limit, total }: GapScope, span: Span) -> bool {
-        self.series_of(limit).is_some()
-            || total.is_some_and(|(key, window)| self.series_of_total(key, Some(window)).is_some())
-            || self.has_series_that_ended_since(span.from)
-    }
-
-    /// Appends an event for `gap` in the active format, unless no series could be affected.
-    pub fn encode_gap(&self, scope: GapScope, gap: Gap, events: &mut Vec<u8>) {
-        if self.may_record_gap(scope, gap.span) {
-            self.compatible_gap_event(scope, gap).encode(events);
-        }
-    }
-
-    /// Returns whether `scope` is a single total that already has a gap covering `gap`.
-    pub fn has_gap(&self, scope: GapScope, gap: Gap) -> bool {
-        let Some((key, window)) = scope.total else { return false };
-        let gap = self.compatible_gap(gap);
-        let covers = |known: &Gap| known.cause == gap.cause && known.span.covers(gap.span);
-        self.with_customer(key, |customer| customer.own_gaps(window).iter().any(covers))
-            == Some(true)
-    }
-
     /// Records `gap`. If `scope` is a single total that does not exist, creates it with no units.
     #[cold]
-    pub fn record_gap(&self, scope: GapScope, gap: Gap, now: Now, growth_budget: &GrowthBudget) {
+    pub(crate) fn record_gap(
+        &self,
+        scope: GapScope,
+        gap: Gap,
+        now: Now,
+        growth_budget: &GrowthBudget,
+    ) {
         let gap = self.compatible_gap(gap);
         let mut head = lock(&self.head);
         if self.rules_version() < rules::GAPS {
@@ -236,13 +217,13 @@ impl Totals {
 
     /// Records a standalone node's crash as a gap in every series, from the last applied command
     /// until `now`.
-    pub fn record_crash(&self, now: UtcTime) {
+    pub(crate) fn record_crash(&self, now: UtcTime) {
         record_loss(&mut lock(&self.head), GapCause::Crash, to_epoch_secs(now));
     }
 
     /// Records that this state replaces a later one. Every series gets a gap from the last applied
     /// command until the state serves again.
-    pub fn record_restore(&self, now: UtcTime) {
+    pub(crate) fn record_restore(&self, now: UtcTime) {
         let mut head = lock(&self.head);
 
         // The old cluster's deferred writes and unflushed units are lost too.
@@ -260,13 +241,13 @@ impl Totals {
     }
 }
 
-impl Totals {
+impl TotalsWriter {
     /// Starts tracking new members, and records a gap for each removed member that may have had
     /// deferred writes.
     ///
     /// Membership may have changed at any time since `before`, the time of the previous log entry.
     /// If `before` is 0, `now` is used instead.
-    pub fn sync_members(&self, members: &[u64], before: u32, now: Now) {
+    pub(crate) fn sync_members(&self, members: &[u64], before: u32, now: Now) {
         if !self.is_in_use() || self.rules_version() < rules::SYNC_STATES {
             return;
         }
@@ -290,7 +271,7 @@ impl Totals {
     }
 
     /// Records that the log entry at `now` has command batches from `nodes`.
-    pub fn record_proposers(&self, nodes: &[u64], now: Now) {
+    pub(crate) fn record_proposers(&self, nodes: &[u64], now: Now) {
         if self.rules_version() < rules::MEMBER_CONTACTS {
             return;
         }
@@ -336,7 +317,7 @@ impl Totals {
     }
 }
 
-impl Totals {
+impl TotalsWriter {
     /// Records a gap for a correction that has no total to go to, because its limit is no longer
     /// retained.
     #[cold]
@@ -357,11 +338,6 @@ impl Totals {
 
         let span = Span::at(to_epoch_secs(time)).clamp_to(window);
         self.record_gap_in_ended_series(&mut lock(&self.head), Some(key), Gap { cause, span });
-    }
-
-    pub(super) fn has_series_that_ended_since(&self, second: u32) -> bool {
-        self.rules_version() >= rules::ENDED_SERIES_GAPS
-            && lock(&self.head).series.values().any(|series| has_ended_since(series, second))
     }
 
     /// Records `gap` in the ended series that had the same API and limit name as series `id`, and
@@ -477,6 +453,6 @@ fn record_removal(head: &mut SavedTotals, node: u64, now: u32) {
     }
 }
 
-fn has_ended_since(series: &Series, second: u32) -> bool {
+pub(super) fn has_ended_since(series: &Series, second: u32) -> bool {
     series.ended_at.is_some_and(|ended_at| ended_at >= second)
 }

@@ -11,9 +11,9 @@ use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
 use crate::rules;
 use crate::time::{Nanos, Now};
 
-use super::{Totals, TotalsDelta, lock};
+use super::{Totals, TotalsDelta, TotalsWriter, lock};
 
-impl Totals {
+impl TotalsWriter {
     /// Posts an amendment as release 0.3.0 does. A limit without `keep` takes no corrections, and
     /// only a refund can reach a window that its charge does not carry.
     ///
@@ -88,7 +88,9 @@ impl Totals {
     pub(crate) fn bills(&self, charge: &Charge, verdict: Verdict) -> bool {
         is_billed(charge, verdict) || self.rules_version() < rules::BILLING
     }
+}
 
+impl Totals {
     pub(crate) fn compatible_gap_event(&self, scope: GapScope, gap: Gap) -> TotalsEvent<'static> {
         if self.rules_version() < rules::GAPS {
             TotalsEvent::Mark(scope.limit, gap.span)

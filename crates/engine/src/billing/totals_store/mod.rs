@@ -1,5 +1,6 @@
 //! The live store of usage totals. See [`crate::billing::totals`] for the data model. `posting`
-//! adds units, and `gaps` and `early_refunds` record where totals may be wrong.
+//! adds units, `gaps` and `early_refunds` record where totals may be wrong, and `queries` reads
+//! them.
 //!
 //! Every billed check updates a total, so a single lock would serialize all threads. Customers are
 //! therefore sharded into copy-on-write [pages](crate::page), each with its own lock. Adding to a
@@ -46,7 +47,7 @@ use crate::charge::{Charge, Effect, LimitId};
 use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
 use crate::key::Key;
 use crate::kinds::Period;
-use crate::rules::{self, RulesVersion, SharedRulesVersion};
+use crate::rules::{self, SharedRulesVersion};
 use crate::sync::{AtomicBool, AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
 use crate::table::LIMITS_MAX;
 use crate::time::{Now, SECOND};
@@ -58,7 +59,7 @@ pub(crate) use posting::saturating_signed;
 const SWEPT_PAGES_MAX: u32 = 4;
 const NOT_RETAINED: u64 = 0;
 
-/// The usage totals of all limits.
+/// The usage totals of all limits. Every method only reads them.
 ///
 /// Relaxed ordering is enough for the atomics, because none of them publishes other data.
 pub struct Totals {
@@ -74,6 +75,18 @@ pub struct Totals {
     pages: Box<[Mutex<Option<CustomerPage>>; PAGES]>,
 }
 
+/// The totals with write access. Only [`Billing`](super::Billing) has a writer.
+pub(crate) struct TotalsWriter(Totals);
+
+impl Deref for TotalsWriter {
+    type Target = Totals;
+
+    #[inline(always)]
+    fn deref(&self) -> &Totals {
+        &self.0
+    }
+}
+
 /// The identity of one total.
 #[derive(Clone, Copy)]
 struct TotalKey {
@@ -82,9 +95,9 @@ struct TotalKey {
     window: Window,
 }
 
-impl Totals {
+impl TotalsWriter {
     pub(crate) fn new(rules_version: SharedRulesVersion) -> Self {
-        Self {
+        Self(Totals {
             series_by_limit: (0..LIMITS_MAX).map(|_| AtomicU64::new(NOT_RETAINED)).collect(),
             strict: (0..LIMITS_MAX).map(|_| AtomicBool::new(false)).collect(),
             is_in_use: AtomicBool::new(false),
@@ -92,86 +105,14 @@ impl Totals {
             bytes: AtomicU64::new(0),
             head: Box::default(),
             pages: Box::new([const { Mutex::new(None) }; PAGES]),
-        }
-    }
-
-    #[inline]
-    pub fn rules_version(&self) -> RulesVersion {
-        self.rules_version.get()
-    }
-
-    /// Returns whether there are any series, including ended ones.
-    #[inline(always)]
-    pub fn is_in_use(&self) -> bool {
-        self.is_in_use.load(Ordering::Relaxed)
-    }
-
-    /// Returns an upper bound on the memory of all totals, which is the same on all replicas.
-    pub fn bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed)
-    }
-
-    /// Returns `None` if the limit's totals are not retained.
-    #[inline]
-    pub fn series_of(&self, limit: LimitId) -> Option<SeriesId> {
-        let id = self.series_by_limit.get(usize::from(limit.0))?.load(Ordering::Relaxed);
-        (id != NOT_RETAINED).then_some(SeriesId(id))
-    }
-
-    #[cold]
-    pub fn retains_any(&self, charges: &[Charge]) -> bool {
-        charges.iter().any(|charge| self.series_of(charge.limit).is_some())
-    }
-
-    pub(crate) fn is_listed(&self, limit: LimitId) -> bool {
-        let head = lock(&self.head);
-        self.series_of(limit)
-            .and_then(|id| head.series.get(&id))
-            .is_some_and(|series| series.is_listed())
-    }
-
-    #[inline]
-    fn lock_page(&self, number: usize) -> MutexGuard<'_, Option<CustomerPage>> {
-        lock(&self.pages[number % PAGES])
-    }
-
-    /// Returns a copy-on-write snapshot of one page. Drop it soon: while it exists, each change has
-    /// to copy its customer.
-    pub fn page(&self, number: usize) -> Option<CustomerPage> {
-        self.lock_page(number).clone()
-    }
-
-    /// Returns a copy of everything except the customers.
-    pub fn head(&self) -> SavedTotals {
-        lock(&self.head).clone()
-    }
-
-    /// Locks the head for reading. No total can be created until the guard is dropped.
-    pub fn lock_head(&self) -> impl Deref<Target = SavedTotals> {
-        lock(&self.head)
-    }
-
-    /// Calls `visit` with the customer's page locked. Returns `None` if there is no such customer.
-    #[inline]
-    pub fn with_customer<T>(&self, key: Key, visit: impl FnOnce(&Customer) -> T) -> Option<T> {
-        self.lock_page(page_of(key)).as_ref()?.get(&key).map(visit)
-    }
-
-    /// Returns whether the customer has a name with the attributes in `name_mask`. A customer
-    /// without totals can be removed at any time, so its name does not count.
-    #[inline]
-    pub fn is_named(&self, key: Key, name_mask: u16) -> bool {
-        self.with_customer(key, |customer| {
-            !customer.totals.is_empty() && customer.name_mask == Some(name_mask)
         })
-        .unwrap_or(false)
     }
 
     /// Installs the series of a new policy, and ends all other series. A series that starts late or
     /// resumes gets a gap for the time that it missed.
     ///
     /// All nodes of a cluster must call this at the same log entry.
-    pub fn set_retained_limits(&self, limits: Vec<RetainedLimit>, now: u32) {
+    pub(crate) fn set_retained_limits(&self, limits: Vec<RetainedLimit>, now: u32) {
         let mut head = lock(&self.head);
         head.api_sums = None;
         let mut series_by_limit = vec![NOT_RETAINED; LIMITS_MAX];
@@ -295,13 +236,6 @@ impl Totals {
         page.shrink_to_fit();
     }
 
-    /// Returns all totals. The pages are shared, not copied.
-    pub fn snapshot(&self) -> SavedTotals {
-        let page_count = if self.is_in_use() { PAGES } else { 0 };
-        let pages = (0..page_count).filter_map(|number| Some((number, self.page(number)?)));
-        SavedTotals { pages: pages.collect(), ..self.head() }
-    }
-
     /// Replaces all totals with `saved`, and recomputes the memory accounting.
     pub(crate) fn restore(&self, mut saved: SavedTotals) {
         let mut pages = core::mem::take(&mut saved.pages);
@@ -323,7 +257,7 @@ impl Totals {
     }
 }
 
-impl Totals {
+impl TotalsWriter {
     /// Creates a total if it is missing. Without capacity, records `missed` as a refusal in the
     /// series and returns `None`.
     ///
@@ -390,7 +324,7 @@ impl Totals {
     /// Makes past refusals of unknown customers apply to all customers of `api`. Call it when an
     /// operator records an identity or account, because that customer may have been refused while
     /// it was unknown.
-    pub fn record_new_identity(&self, api: &str) {
+    pub(crate) fn record_new_identity(&self, api: &str) {
         if self.rules_version() < rules::LATE_UNKNOWN_CUSTOMERS {
             return;
         }
@@ -417,10 +351,10 @@ impl Totals {
     }
 }
 
-impl Totals {
+impl TotalsWriter {
     /// Replaces the set of strict limits. All nodes of a cluster must call this at the same log
     /// entry.
-    pub fn set_strict(&self, limits: &BTreeSet<LimitId>) {
+    pub(crate) fn set_strict(&self, limits: &BTreeSet<LimitId>) {
         for (flag, number) in self.strict.iter().zip(0..) {
             flag.store(limits.contains(&LimitId(number)), Ordering::Relaxed);
         }
@@ -446,10 +380,6 @@ impl Totals {
         } else {
             *stated
         }
-    }
-
-    pub(crate) fn has_total_at(&self, charge: &Charge, second: u32) -> bool {
-        self.series_of_total(charge.key, Window::at(charge, second)).is_some()
     }
 
     pub(crate) fn api_memory(

@@ -14,7 +14,7 @@ use crate::key::Key;
 use crate::rules;
 use crate::time::Now;
 
-use super::{Totals, lock};
+use super::{Totals, TotalsWriter, lock};
 
 impl Totals {
     /// Returns whether `charge` is a fallback link of a split chain, and has no customer record
@@ -34,7 +34,9 @@ impl Totals {
         let mut links = charges.iter().filter(|other| are_linked(other, charge));
         self.is_new_link(charge) && links.any(|link| self.is_named(link.key, name_mask))
     }
+}
 
+impl TotalsWriter {
     /// Posts the first charge of a fallback link. The customer counts as known if any link of the
     /// chain has totals.
     #[cold]

@@ -30,7 +30,7 @@ use crate::key::Key;
 use crate::rules;
 use crate::time::Now;
 
-use super::{TotalKey, Totals, lock};
+use super::{TotalKey, TotalsWriter, lock};
 
 /// A change to a total, before finality and capacity are considered.
 #[derive(Clone, Copy)]
@@ -61,11 +61,17 @@ pub(crate) fn saturating_signed(units: u64) -> i64 {
     i64::try_from(units).unwrap_or(i64::MAX)
 }
 
-impl Totals {
+impl TotalsWriter {
     /// Adds `units` to the customer's last total. Returns false, and adds nothing, unless that
     /// total is current and the customer's name matches `name_mask`.
     #[inline(never)]
-    pub fn try_add_to_last_total(&self, key: Key, units: u64, now: u32, name_mask: u16) -> bool {
+    pub(crate) fn try_add_to_last_total(
+        &self,
+        key: Key,
+        units: u64,
+        now: u32,
+        name_mask: u16,
+    ) -> bool {
         let mut page = self.lock_page(page_of(key));
         if let Some(customer) = page.as_mut().and_then(|page| page.get_mut(&key))
             && customer.name_mask == Some(name_mask)
@@ -79,7 +85,13 @@ impl Totals {
 
     /// Adds `units` to the current total of `charge`, if its limit is retained.
     #[inline(always)]
-    pub fn post_charge(&self, charge: &Charge, units: u64, now: Now, growth_budget: &GrowthBudget) {
+    pub(crate) fn post_charge(
+        &self,
+        charge: &Charge,
+        units: u64,
+        now: Now,
+        growth_budget: &GrowthBudget,
+    ) {
         if self.series_of(charge.limit).is_some()
             && let window @ Some(_) = Window::at(charge, to_epoch_secs(now.calendar()))
         {

@@ -1,13 +1,105 @@
-//! Reads the totals.
+//! The read-only interface of the totals.
 
-use crate::billing::totals::{SeriesId, Window, to_epoch_secs};
-use crate::charge::Charge;
+use alloc::vec::Vec;
+use core::ops::Deref;
+
+use crate::billing::totals::{
+    Customer, CustomerPage, Gap, GapScope, PAGES, SavedTotals, SeriesId, Span, Window, page_of,
+    to_epoch_secs,
+};
+use crate::charge::{Charge, LimitId};
 use crate::key::Key;
+use crate::rules::{self, RulesVersion};
+use crate::sync::{MutexGuard, Ordering};
 use crate::time::Now;
 
-use super::{Totals, lock};
+use super::gaps::has_ended_since;
+use super::{NOT_RETAINED, Totals, lock};
 
 impl Totals {
+    #[inline]
+    pub fn rules_version(&self) -> RulesVersion {
+        self.rules_version.get()
+    }
+
+    /// Returns whether there are any series, including ended ones.
+    #[inline(always)]
+    pub fn is_in_use(&self) -> bool {
+        self.is_in_use.load(Ordering::Relaxed)
+    }
+
+    /// Returns an upper bound on the memory of all totals, which is the same on all replicas.
+    pub fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns `None` if the limit's totals are not retained.
+    #[inline]
+    pub fn series_of(&self, limit: LimitId) -> Option<SeriesId> {
+        let id = self.series_by_limit.get(usize::from(limit.0))?.load(Ordering::Relaxed);
+        (id != NOT_RETAINED).then_some(SeriesId(id))
+    }
+
+    #[cold]
+    pub fn retains_any(&self, charges: &[Charge]) -> bool {
+        charges.iter().any(|charge| self.series_of(charge.limit).is_some())
+    }
+
+    pub(crate) fn is_listed(&self, limit: LimitId) -> bool {
+        let head = lock(&self.head);
+        self.series_of(limit)
+            .and_then(|id| head.series.get(&id))
+            .is_some_and(|series| series.is_listed())
+    }
+
+    #[inline]
+    pub(super) fn lock_page(&self, number: usize) -> MutexGuard<'_, Option<CustomerPage>> {
+        lock(&self.pages[number % PAGES])
+    }
+
+    /// Returns a copy-on-write snapshot of one page. Drop it soon: while it exists, each change has
+    /// to copy its customer.
+    pub fn page(&self, number: usize) -> Option<CustomerPage> {
+        self.lock_page(number).clone()
+    }
+
+    /// Returns a copy of everything except the customers.
+    pub fn head(&self) -> SavedTotals {
+        lock(&self.head).clone()
+    }
+
+    /// Locks the head for reading. No total can be created until the guard is dropped.
+    pub fn lock_head(&self) -> impl Deref<Target = SavedTotals> {
+        lock(&self.head)
+    }
+
+    /// Calls `visit` with the customer's page locked. Returns `None` if there is no such customer.
+    #[inline]
+    pub fn with_customer<T>(&self, key: Key, visit: impl FnOnce(&Customer) -> T) -> Option<T> {
+        self.lock_page(page_of(key)).as_ref()?.get(&key).map(visit)
+    }
+
+    /// Returns whether the customer has a name with the attributes in `name_mask`. A customer
+    /// without totals can be removed at any time, so its name does not count.
+    #[inline]
+    pub fn is_named(&self, key: Key, name_mask: u16) -> bool {
+        self.with_customer(key, |customer| {
+            !customer.totals.is_empty() && customer.name_mask == Some(name_mask)
+        })
+        .unwrap_or(false)
+    }
+
+    /// Returns all totals. The pages are shared, not copied.
+    pub fn snapshot(&self) -> SavedTotals {
+        let page_count = if self.is_in_use() { PAGES } else { 0 };
+        let pages = (0..page_count).filter_map(|number| Some((number, self.page(number)?)));
+        SavedTotals { pages: pages.collect(), ..self.head() }
+    }
+
+    pub(crate) fn has_total_at(&self, charge: &Charge, second: u32) -> bool {
+        self.series_of_total(charge.key, Window::at(charge, second)).is_some()
+    }
+
     pub(crate) fn has_totals(&self, key: Key) -> bool {
         self.with_customer(key, |customer| customer.totals.is_empty()) == Some(false)
     }
@@ -65,5 +157,36 @@ impl Totals {
 
     pub(super) fn stored_window_at(&self, key: Key, second: u32) -> Option<Window> {
         self.with_customer(key, |customer| customer.window_at(second))?
+    }
+}
+
+/// Gaps.
+impl Totals {
+    /// Returns false if no series could be affected by a gap with this scope and span.
+    pub fn may_record_gap(&self, GapScope { limit, total }: GapScope, span: Span) -> bool {
+        self.series_of(limit).is_some()
+            || total.is_some_and(|(key, window)| self.series_of_total(key, Some(window)).is_some())
+            || self.has_series_that_ended_since(span.from)
+    }
+
+    /// Appends an event for `gap` in the active format, unless no series could be affected.
+    pub fn encode_gap(&self, scope: GapScope, gap: Gap, events: &mut Vec<u8>) {
+        if self.may_record_gap(scope, gap.span) {
+            self.compatible_gap_event(scope, gap).encode(events);
+        }
+    }
+
+    /// Returns whether `scope` is a single total that already has a gap covering `gap`.
+    pub fn has_gap(&self, scope: GapScope, gap: Gap) -> bool {
+        let Some((key, window)) = scope.total else { return false };
+        let gap = self.compatible_gap(gap);
+        let covers = |known: &Gap| known.cause == gap.cause && known.span.covers(gap.span);
+        self.with_customer(key, |customer| customer.own_gaps(window).iter().any(covers))
+            == Some(true)
+    }
+
+    fn has_series_that_ended_since(&self, second: u32) -> bool {
+        self.rules_version() >= rules::ENDED_SERIES_GAPS
+            && lock(&self.head).series.values().any(|series| has_ended_since(series, second))
     }
 }

@@ -19,9 +19,9 @@ use crate::quota::Quota;
 use crate::rules;
 use crate::time::Now;
 
-use super::{TotalKey, Totals, TotalsDelta, lock, saturating_signed};
+use super::{TotalKey, TotalsDelta, TotalsWriter, lock, saturating_signed};
 
-impl Totals {
+impl TotalsWriter {
     /// Returns a reservation's `charges`, with each retained charge moved to the current window if
     /// its own has ended since it was resolved. All later steps of the reservation count in the
     /// returned windows.

@@ -9,6 +9,7 @@
 //! - The windows that move when an account's anchor or time zone changes, and the records of their
 //!   transitions. The caller looks up the usage in those windows.
 
+use tollkeeper_engine::billing::BillingCommand;
 use tollkeeper_engine::billing::totals::{
     Customer, GapScope, RetainedLimit, Series, SeriesExtensions, SeriesId, UNLISTED_KEEP, Window,
     to_epoch_secs,
@@ -340,7 +341,7 @@ impl Handle {
             });
         }
 
-        state.totals().set_retained_limits(kept, to_epoch_secs(now));
+        state.apply_billing(BillingCommand::SetRetainedLimits(kept, to_epoch_secs(now)));
     }
 
     /// Returns the request's key on `limit`, ignoring the route.

@@ -102,7 +102,7 @@ impl<'p> Caller<'p> {
                 expires_at: None,
                 reason: Box::default(),
             });
-            self.state.credits().apply(&change, to_epoch_secs(now.utc)).unwrap();
+            self.state.credits_mut().apply(&change, to_epoch_secs(now.utc)).unwrap();
         }
     }
 

@@ -2,6 +2,7 @@
 //! of direct checks, and records missing names and gaps.
 
 use tollkeeper_engine::batch::Outcome;
+use tollkeeper_engine::billing::BillingCommand;
 use tollkeeper_engine::billing::totals::{
     TotalsEvent, has_capacity_everywhere, is_billed, to_epoch_secs, units_of_check,
 };
@@ -33,7 +34,7 @@ pub(in crate::check) fn add_direct_to_totals(
     loaded: &LoadedPolicy,
 ) {
     let AppliedCharges { handle, charges, readings, with_request } = applied_charges;
-    let totals = service.state.totals();
+    let state = &service.state;
     let now = decision.now;
     let second = to_epoch_secs(now.calendar());
 
@@ -52,7 +53,7 @@ pub(in crate::check) fn add_direct_to_totals(
             }
         } else if limit.retention.keep.is_some()
             && is_billed(charge, decision.verdict)
-            && !totals.try_add_to_last_total(charge.key, units, second, limit.keys.shown_parts)
+            && !state.try_add_to_last_total(charge.key, units, second, limit.keys.shown_parts)
         {
             let namer = Namer { handle, with_request, loaded, now };
             add_to_new_total(service, gate, &namer, position, *charge, limit, units);
@@ -80,13 +81,18 @@ fn add_to_new_total(
                 handle.has_recorded_account(request, &loaded.context(now))
         });
     }
-    totals.post_charge(&charge, units, now, &growth_budget);
+    service.state.apply_billing(BillingCommand::PostCharge {
+        charge: &charge,
+        units,
+        now,
+        growth_budget,
+    });
 
     let lacks_name = totals
         .with_customer(charge.key, |customer| customer.name_mask != Some(limit.keys.shown_parts));
     if lacks_name == Some(true) {
         namer.emit_name(position, charge.key, limit, &mut |event| {
-            totals.apply_event(event, now, &mut growth_budget)
+            service.state.apply_billing(BillingCommand::Event(event, now, growth_budget))
         });
     }
 }
@@ -109,7 +115,7 @@ pub(in crate::check) fn complete_totals(
     if !service.is_in_cluster() && unnamed_charges(item, handle, totals).next().is_some() {
         let now = service.now();
         emit_missing_names(item, loaded, totals, now, &mut |event| {
-            totals.apply_event(event, now, &mut GrowthBudget::default())
+            service.state.apply_billing(BillingCommand::Event(event, now, GrowthBudget::default()))
         });
     }
 

@@ -1,6 +1,7 @@
 //! Tests of a refund that overtakes a check which its node has already allowed as overage.
 
 use tollkeeper_engine::batch::{CommandBatch, CommandDetails, Operands};
+use tollkeeper_engine::billing::BillingCommand;
 use tollkeeper_engine::billing::credits::{CreditChange, NewGrant};
 use tollkeeper_engine::billing::totals::{
     RetainedLimit, Series, SeriesId, UNLISTED_KEEP, from_epoch_secs,
@@ -57,8 +58,13 @@ fn exhausted(plan: u64, expires_at: Option<u32>) -> State {
         series: Series { keep: UNLISTED_KEEP, ..Series::default() },
         charged_since: None,
     });
-    state.totals().set_retained_limits(retained.collect(), 0);
-    state.totals().sync_members(&[1, 2, 3], 0, at(NOON));
+    state.apply_billing(BillingCommand::SetRetainedLimits(retained.collect(), 0));
+    state.apply_billing(BillingCommand::SyncMembers {
+        members: &[1, 2, 3],
+        proposers: &[],
+        before: 0,
+        now: at(NOON),
+    });
     let grant = NewGrant {
         series: SeriesId(2),
         key: key(1),
@@ -70,7 +76,7 @@ fn exhausted(plan: u64, expires_at: Option<u32>) -> State {
         expires_at,
         reason: "bought".into(),
     };
-    state.credits().apply(&CreditChange::Grant(grant), NOON).unwrap();
+    state.credits_mut().apply(&CreditChange::Grant(grant), NOON).unwrap();
     apply(&state, CHECK, &links(plan, plan + CREDITS), at(NOON));
     state
 }
@@ -123,7 +129,7 @@ fn a_refund_to_an_expired_or_revoked_grant_leaves_a_gap() {
             let state = exhausted(plan, (!is_revoked).then_some(NOON + 5));
             if is_revoked {
                 let revoke = CreditChange::Revoke(SeriesId(2), "order".into());
-                state.credits().apply(&revoke, NOON).unwrap();
+                state.credits_mut().apply(&revoke, NOON).unwrap();
             }
             let overage = overage_after_race(&state, links(plan, 4), refunded);
             assert_eq!(overage, (Some(4), refunded > 0), "the overage has a gap: {plan}");

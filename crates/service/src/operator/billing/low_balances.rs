@@ -78,7 +78,7 @@ impl LowBalances<'_> {
     /// Removes and returns up to `count_max` events that this node must send. Every node, including
     /// followers, must call this frequently.
     pub fn drain(self, count_max: usize) -> LowBalanceQueue {
-        self.queue.collect(&mut self.core.state.credits());
+        self.queue.collect(&mut self.core.state.credits_mut());
         if !self.core.peers().is_in_contact() {
             return LowBalanceQueue::default();
         }

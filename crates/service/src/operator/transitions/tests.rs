@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use proptest::prelude::*;
+use tollkeeper_engine::billing::BillingCommand;
 use tollkeeper_engine::billing::totals::{page_of, to_epoch_secs};
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::Verdict;
@@ -98,7 +99,13 @@ impl Shop {
             state.table().pin().check(&[charge], &mut DecisionClock::at(now), &mut Vec::new());
         let is_allowed = decision.unwrap().verdict == Verdict::Allow;
         if is_allowed {
-            state.totals().post_charge(&charge, cost, now, &Default::default());
+            let growth_budget = Default::default();
+            state.apply_billing(BillingCommand::PostCharge {
+                charge: &charge,
+                units: cost,
+                now,
+                growth_budget,
+            });
         }
         is_allowed
     }

@@ -28,7 +28,7 @@ const TOMORROW: Window = Window { opens_at: TODAY.ends_at, ends_at: TODAY.ends_a
 /// Returns a shop in a cluster, whose customer has `credits`.
 fn clustered(quotas: [u64; 2], credits: u64) -> Shop {
     let shop = Shop::new(quotas);
-    shop.state.totals().sync_members(&[1, 2, 3], 0, shop.now);
+    shop.state.totals_writer().sync_members(&[1, 2, 3], 0, shop.now);
     if credits > 0 {
         shop.grant(1, credits, None).unwrap();
     }

@@ -56,7 +56,7 @@ impl Shop {
             series: series.clone(),
             charged_since: None,
         });
-        state.totals().set_retained_limits(kept.collect(), 0);
+        state.totals_writer().set_retained_limits(kept.collect(), 0);
         let now = Now::new(Timestamp::from_nanos(1), from_epoch_secs(MIDNIGHT - 60));
         Self {
             state,
@@ -186,7 +186,9 @@ impl Shop {
     fn order(&self, change: &CreditChange) -> Result<CreditChangeOutcome, CreditChangeError> {
         let mut bytes = Vec::new();
         change.encode(&mut bytes);
-        self.state.credits().apply(&CreditChange::decode(&mut &bytes[..]).unwrap(), self.second())
+        self.state
+            .credits_mut()
+            .apply(&CreditChange::decode(&mut &bytes[..]).unwrap(), self.second())
     }
 
     pub(super) fn grant(
@@ -235,7 +237,7 @@ impl Shop {
             all.decode_ages(&mut bytes);
             all.decode_revoked_parts(&mut bytes);
         }
-        self.state.credits().replace(Credits::new(self.state.seed(), all));
+        self.state.credits_mut().replace(Credits::new(self.state.seed(), all));
     }
 
     /// Passes balances, holds and reservations through their bytes.
