@@ -19,25 +19,18 @@ use std::time::Duration;
 use tokio::runtime;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
-use tollkeeper_engine::batch::{
-    AppliedBatch, COMMANDS_MAX, Command, CommandBatch, LogHealth, Outcome, SubmitError,
-};
-use tollkeeper_engine::billing::payment::unsplit_shadowed;
-use tollkeeper_engine::billing::totals::{EVENTS_BYTES_MAX, to_epoch_secs};
-use tollkeeper_engine::billing::totals_store::Totals;
+use tollkeeper_engine::batch::{AppliedBatch, Command, LogHealth, Outcome, SubmitError};
+use tollkeeper_engine::billing::totals::to_epoch_secs;
 use tollkeeper_engine::decision::{Decision, Reading, Refusal};
 use tollkeeper_engine::quota::Quota;
-use tollkeeper_engine::rules;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::shares::FlushWait;
-use tollkeeper_engine::state::State;
 use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::time::{Nanos, Now};
 
 use crate::{BatchReply, Core, LoadedPolicy, Service};
 
-use super::billing::mode_gaps::encode_skipped_gaps;
-use super::billing::names::{attach_names, lacks_name};
+use super::billing::BeforeSubmit;
 use super::decision_path::{DecisionPath, PathSelector};
 use super::denial_shortcut::EarlierReads;
 use super::error::CheckError;
@@ -418,23 +411,18 @@ fn submit<F: FnMut() -> Now>(
 
     let mut denied = 0;
     let mut deadline = None;
-    let mut names = Vec::new();
-    let totals = service.state.totals();
-    totals.prefetch_customers(&requests.charges);
+    let mut billing = BeforeSubmit::new(service.state.totals(), loaded, requests);
     let (mut batch, mut readings) = requests.submission.begin_batch(clock);
 
     for index in 0..requests.len() {
         if !matches!(requests.items[index].stage, ItemStage::New) {
             continue;
         }
-        selector.needs_name =
-            totals.is_in_use() && lacks_name(requests.item(index), loaded, totals);
-        let has_gaps = !requests.item(index).skipped_limits().is_empty();
-        let has_events = selector.needs_name || has_gaps || !names.is_empty();
-        if has_events && is_too_full_for_names(&batch, &names) {
+        if !billing.admit(requests.item(index), &batch) {
             requests.submission.has_more = true;
             break;
         }
+        selector.needs_name = billing.needs_name();
 
         let path = match requests.item(index).owner(&service.state, view) {
             Owner::Client => selector.select(requests, index, clock, &mut readings),
@@ -459,21 +447,15 @@ fn submit<F: FnMut() -> Now>(
                 requests.record_before_state(index, view.pinned, clock);
                 requests.items[index].is_denied_by_table = selector.is_denied_by_table;
                 deadline = requests.items[index].deadline.into_iter().chain(deadline).min();
-                let item = requests.item(index);
-                if selector.needs_name {
-                    attach_names(item, loaded, totals, clock.now(), &mut batch, &mut names);
-                }
-                if has_gaps {
-                    encode_skipped_gaps(item, loaded, totals, clock.now(), &mut names);
-                }
-                push_item(&service.state, requests, index, command, &mut batch)
+                billing.prepare(requests, index, &command, clock.now(), &mut batch);
+                batch.push(command, requests.item(index).operands());
+                ItemStage::Submitted(batch.commands.len() - 1)
             }
             Err(error) => ItemStage::Rejected(error),
         };
     }
 
-    batch.push_events(&names);
-    batch.wants_late_outcomes = changes_totals(&batch, totals);
+    billing.finish(&mut batch);
     if denied > 0 {
         log.count_shortcuts(denied);
     }
@@ -482,31 +464,6 @@ fn submit<F: FnMut() -> Now>(
     let flush_wait = requests.submission.flush_wait.take();
     let batch = &requests.submission.batch;
     (!batch.commands.is_empty()).then(|| log.submit(batch, version, left, flush_wait))
-}
-
-#[inline(always)]
-fn push_item(
-    state: &State,
-    requests: &mut Requests,
-    index: usize,
-    command: Command,
-    batch: &mut CommandBatch,
-) -> ItemStage {
-    // Amendments stay split. They never deny, and unsplit they would change each limit in the chain
-    // by the whole amount.
-    if state.rules_version() < rules::HOLDS && !matches!(command, Command::Amend { .. }) {
-        let charges = requests.items[index].charges.clone();
-        unsplit_shadowed(&mut requests.charges[charges]);
-    }
-    batch.push(command, requests.item(index).operands());
-    ItemStage::Submitted(batch.commands.len() - 1)
-}
-
-/// Returns whether the batch has no capacity for another request with its events. That takes up to
-/// three commands: the account event, the request itself, and the names at the end of the batch.
-#[inline(always)]
-fn is_too_full_for_names(batch: &CommandBatch, names: &[u8]) -> bool {
-    names.len() >= EVENTS_BYTES_MAX || batch.commands.len() + 3 > COMMANDS_MAX
 }
 
 #[inline(always)]
@@ -525,11 +482,4 @@ fn record_share_decision(
 fn record_decision(requests: &mut Requests, decision: Decision, readings: &[Reading]) -> ItemStage {
     requests.outcomes.push(Outcome::Decided(decision), readings);
     ItemStage::Applied(requests.outcomes.list.len() - 1)
-}
-
-/// Returns whether the batch charges a limit that keeps totals.
-#[inline(always)]
-fn changes_totals(batch: &CommandBatch, totals: &Totals) -> bool {
-    totals.is_in_use()
-        && batch.charges.iter().any(|charge| totals.series_of(charge.limit).is_some())
 }

@@ -22,9 +22,9 @@ use crate::observe::activity::OffenderRecorder;
 use crate::observe::denial_spans::DenialRecorder;
 use crate::{CheckError, LoadedPolicy, Service, TokenValidity};
 
+use super::billing::after_outcome;
 use super::billing::mode_gaps::record_unbilled_gaps;
 use super::billing::names::{is_for_account, lacks_name, needs_account_priority};
-use super::billing::totals::complete_totals;
 use super::decision_path::uses_local_table;
 use super::local_fallback::Fallback;
 use super::memory_gate::MemoryGate;
@@ -161,10 +161,13 @@ impl Decider {
                     );
                 }
                 self.count(requests.item(index), outcome, view.loaded);
-                if self.service.state.totals().is_in_use() {
-                    let item = requests.item(index);
-                    complete_totals(&self.service, &mut self.scratch, item, outcome, view.loaded);
-                }
+                after_outcome(
+                    &self.service,
+                    &mut self.scratch,
+                    requests.item(index),
+                    outcome,
+                    view.loaded,
+                );
                 // This step comes last, because only the response may depend on it.
                 if requests.is_denied(outcome) && view.loaded.has_overrides() {
                     requests.add_block_retry_times(view.loaded, index, outcome, &mut self.scratch);

@@ -5,14 +5,20 @@
 //! may be wrong. The engine adds up the units, and these modules supply what the engine cannot
 //! know.
 //!
+//! The check path has two hooks: [`BeforeSubmit`] while it builds a command batch for the log, and
+//! [`after_outcome`] once a request is decided.
+//!
 //! | module | purpose |
 //! | --- | --- |
+//! | [`before_submit`] | adds names and gaps to a command batch |
 //! | [`totals`] | completes the totals of a decided request |
 //! | [`names`] | attaches customer names to totals |
 //! | [`mode_gaps`] | records a gap when a request passes a limit without a charge |
 //! | [`booked_thresholds`] | queues webhook events for split chains |
 //! | [`member_sync`], [`absence_detector`] | track which nodes may have unreplicated usage |
 //! | [`removal`] | determines the gap that removing a node leaves |
+
+mod before_submit;
 
 pub(super) mod totals;
 
@@ -27,3 +33,6 @@ pub(super) mod member_sync;
 pub(super) mod absence_detector;
 
 pub(super) mod removal;
+
+pub(super) use before_submit::BeforeSubmit;
+pub(super) use totals::after_outcome;

@@ -97,7 +97,7 @@ pub(in crate::check) fn record_unbilled_gaps(
 /// Appends a report's gaps to the events of the report's own log entry, so that a crash cannot keep
 /// the report and lose the gaps.
 #[cold]
-pub(in crate::check) fn encode_skipped_gaps(
+pub(super) fn encode_skipped_gaps(
     item: ItemView<'_>,
     loaded: &LoadedPolicy,
     totals: &Totals,

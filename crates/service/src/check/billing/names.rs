@@ -104,7 +104,7 @@ pub(in crate::check) fn lacks_name(
 /// Appends the request's missing names to `names`, which the caller adds at the end of the batch.
 /// If the request is for a recorded account, also pushes an event that says so onto `batch`.
 #[cold]
-pub(in crate::check) fn attach_names(
+pub(super) fn attach_names(
     item: ItemView<'_>,
     loaded: &LoadedPolicy,
     totals: &Totals,

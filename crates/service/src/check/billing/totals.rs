@@ -97,9 +97,23 @@ fn add_to_new_total(
     }
 }
 
+/// Runs the billing hook once a request has its outcome.
+#[inline(always)]
+pub(in crate::check) fn after_outcome(
+    service: &Service,
+    scratch: &mut Scratch,
+    item: ItemView<'_>,
+    outcome: usize,
+    loaded: &LoadedPolicy,
+) {
+    if service.state.totals().is_in_use() {
+        complete_totals(service, scratch, item, outcome, loaded);
+    }
+}
+
 /// Records the names and gaps that applying the command could not record.
 #[inline(never)]
-pub(in crate::check) fn complete_totals(
+fn complete_totals(
     service: &Service,
     scratch: &mut Scratch,
     item: ItemView<'_>,

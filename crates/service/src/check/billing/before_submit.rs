@@ -1,0 +1,94 @@
+//! The billing hook that runs before a command batch is submitted to the log.
+//!
+//! The log knows customers only by their hashed keys, and knows nothing of the limits that a report
+//! has skipped. The hook therefore adds names and gaps to the batch, as totals events.
+
+use tollkeeper_engine::batch::{COMMANDS_MAX, Command, CommandBatch};
+use tollkeeper_engine::billing::payment::unsplit_shadowed;
+use tollkeeper_engine::billing::totals::EVENTS_BYTES_MAX;
+use tollkeeper_engine::billing::totals_store::Totals;
+use tollkeeper_engine::rules;
+use tollkeeper_engine::time::Now;
+
+use crate::LoadedPolicy;
+use crate::check::request::{ItemView, Requests};
+
+use super::mode_gaps::encode_skipped_gaps;
+use super::names::{attach_names, lacks_name};
+
+/// The billing of one command batch while the batch is built.
+///
+/// Call [`Self::admit`] for each request, [`Self::prepare`] just before pushing that request's
+/// command, and [`Self::finish`] after the last request.
+pub(in crate::check) struct BeforeSubmit<'a> {
+    totals: &'a Totals,
+    loaded: &'a LoadedPolicy,
+    /// The encoded events that go at the end of the batch.
+    events: Vec<u8>,
+    /// Whether the request that was last admitted must supply its customer's name.
+    needs_name: bool,
+}
+
+impl<'a> BeforeSubmit<'a> {
+    #[inline(always)]
+    pub(in crate::check) fn new(
+        totals: &'a Totals,
+        loaded: &'a LoadedPolicy,
+        requests: &Requests,
+    ) -> Self {
+        totals.prefetch_customers(&requests.charges);
+        Self { totals, loaded, events: Vec::new(), needs_name: false }
+    }
+
+    /// Returns false if `batch` has no capacity for the request and its events. They take up to
+    /// three commands: the account event, the request itself, and the events at the end.
+    #[inline(always)]
+    pub(in crate::check) fn admit(&mut self, item: ItemView<'_>, batch: &CommandBatch) -> bool {
+        self.needs_name = self.totals.is_in_use() && lacks_name(item, self.loaded, self.totals);
+        let has_events =
+            self.needs_name || !item.skipped_limits().is_empty() || !self.events.is_empty();
+        !has_events
+            || self.events.len() < EVENTS_BYTES_MAX && batch.commands.len() + 3 <= COMMANDS_MAX
+    }
+
+    /// Returns whether the admitted request has a name that only the log can record.
+    #[inline(always)]
+    pub(in crate::check) fn needs_name(&self) -> bool {
+        self.needs_name
+    }
+
+    /// Collects the events of the admitted request, and adapts its charges to the active rules.
+    #[inline(always)]
+    pub(in crate::check) fn prepare(
+        &mut self,
+        requests: &mut Requests,
+        index: usize,
+        command: &Command,
+        now: Now,
+        batch: &mut CommandBatch,
+    ) {
+        let item = requests.item(index);
+        if self.needs_name {
+            attach_names(item, self.loaded, self.totals, now, batch, &mut self.events);
+        }
+        if !item.skipped_limits().is_empty() {
+            encode_skipped_gaps(item, self.loaded, self.totals, now, &mut self.events);
+        }
+
+        // Amendments stay split. They never deny, and unsplit they would change each limit in the
+        // chain by the whole amount.
+        if self.totals.rules_version() < rules::HOLDS && !matches!(command, Command::Amend { .. }) {
+            let charges = requests.items[index].charges.clone();
+            unsplit_shadowed(&mut requests.charges[charges]);
+        }
+    }
+
+    /// Appends the events. If the batch changes totals, the node must learn its outcomes even after
+    /// the callers have their responses.
+    #[inline(always)]
+    pub(in crate::check) fn finish(self, batch: &mut CommandBatch) {
+        batch.push_events(&self.events);
+        batch.wants_late_outcomes = self.totals.is_in_use()
+            && batch.charges.iter().any(|charge| self.totals.series_of(charge.limit).is_some());
+    }
+}
