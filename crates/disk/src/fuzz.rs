@@ -10,6 +10,7 @@ use tollkeeper_engine::billing::totals::{
     RetainedLimit, SavedTotals, from_epoch_secs, to_epoch_secs,
 };
 use tollkeeper_engine::charge::{Amend, Charge, LimitId};
+use tollkeeper_engine::codec::ByteWriter;
 use tollkeeper_engine::key::{Key, Seed};
 use tollkeeper_engine::reservation::{Reservation, ReservationId, Step};
 use tollkeeper_engine::session::{RequestId, SavedSession};
@@ -22,7 +23,7 @@ use crc32c::{crc32c, crc32c_append};
 
 use super::change_codec::{decode_change, encode_change};
 use super::change_file::VerifiedChanges;
-use super::encoding::{put_u64s, u32_at};
+use super::encoding::u32_at;
 use super::layout::{HEADER_BYTES, SECTION_HEADER_BYTES, SectionKind};
 use super::snapshot::VerifiedSnapshot;
 
@@ -158,7 +159,7 @@ fn exercise_reservation(state: &State, reservation: &Reservation, index: usize, 
 
     // An encoded reservation starts with its id.
     let mut bytes = Vec::new();
-    reservation.write(&mut |words| put_u64s(&mut bytes, words));
+    reservation.write(&mut |words| bytes.write_u64s(words));
     let id = ReservationId(*bytes.first_chunk().expect("a reservation has an id"));
     let step = match index {
         0 => Step::Settle { id, amounts: Vec::new() },

@@ -78,6 +78,8 @@ pub mod local;
 #[cfg_attr(table_model, allow(dead_code))]
 mod metered;
 
+pub mod codec;
+
 pub mod hex;
 
 pub mod cold_sort;
@@ -87,8 +89,6 @@ pub mod test_effort;
 
 #[cfg(all(any(test, feature = "testing"), not(table_model)))]
 pub mod fuzzing;
-
-mod fields;
 
 mod sip;
 

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex};
 
 use tollkeeper_disk::InstanceFile;
 use tollkeeper_engine::batch::SubmitError;
+use tollkeeper_engine::codec::{ByteReader, ByteWriter};
 use tollkeeper_engine::key::Seed;
 use tollkeeper_platform::clock;
 use tollkeeper_platform::logging;
@@ -63,17 +64,15 @@ struct SavedAppliedPolicy {
 
 impl SavedAppliedPolicy {
     fn encode(&self) -> Vec<u8> {
-        let mut out = [self.local_version, self.policy.version()].map(u64::to_le_bytes).concat();
+        let mut out = Vec::new();
+        out.write_u64s(&[self.local_version, self.policy.version()]);
         self.policy.encode(&mut out);
         out
     }
 
     /// Returns `None` if the file is damaged. The policy's version serves as the checksum.
-    fn decode(bytes: &[u8]) -> Option<Self> {
-        let (local_version, bytes) = bytes.split_first_chunk()?;
-        let (version, mut bytes) = bytes.split_first_chunk()?;
-        let local_version = u64::from_le_bytes(*local_version);
-        let version = u64::from_le_bytes(*version);
+    fn decode(mut bytes: &[u8]) -> Option<Self> {
+        let [local_version, version] = bytes.read_u64s()?;
         let policy =
             PolicySources::decode(&mut bytes).filter(|policy| policy.version() == version)?;
         Some(Self { local_version, policy })

@@ -1,9 +1,10 @@
 //! A policy's source text, as stored in log entries and snapshots. Each node compiles the text for
 //! itself.
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
 use tollkeeper_cluster::change::{PolicyChange, PolicyStep};
 use tollkeeper_cluster::entry::POLICY_CHANGE_BYTES_MAX;
+use tollkeeper_engine::codec::{ByteReader, ByteWriter};
 use tollkeeper_engine::key::Seed;
 use tollkeeper_policy::{LoadErrors, Policy, Source};
 use tollkeeper_service::{LoadedPolicy, PolicyMetadata, PolicySubmission};
@@ -66,8 +67,8 @@ impl PolicySources {
         self.encode(&mut files);
         let source_bytes = files.len();
         if *metadata != PolicyMetadata::default() {
-            put_text(&mut files, &metadata.author);
-            files.extend(metadata.replaces.into_iter().flat_map(u64::to_le_bytes));
+            files.write_bytes(metadata.author.as_bytes());
+            files.write_u64s(metadata.replaces.as_slice());
         }
         let change = PolicyChange { step, language, files: &files }.encode();
         let bytes = change.len() - (files.len() - source_bytes);
@@ -84,11 +85,11 @@ impl PolicySources {
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        put_text(out, &self.origin);
-        out.put_u32_le(self.texts.len() as u32);
+        out.write_bytes(self.origin.as_bytes());
+        out.write_u32(self.texts.len() as u32);
         for (name, text) in &self.texts {
-            put_text(out, name);
-            put_text(out, text);
+            out.write_bytes(name.as_bytes());
+            out.write_bytes(text.as_bytes());
         }
     }
 
@@ -96,11 +97,7 @@ impl PolicySources {
     /// malformed.
     pub(crate) fn decode(bytes: &mut &[u8]) -> Option<Self> {
         let origin = read_text(bytes)?;
-        let count = bytes.try_get_u32_le().ok()?;
-        let mut texts = Vec::new();
-        for _ in 0..count {
-            texts.push((read_text(bytes)?, read_text(bytes)?));
-        }
+        let texts = bytes.read_list(|bytes| Some((read_text(bytes)?, read_text(bytes)?)))?;
         Some(Self { origin, texts })
     }
 }
@@ -108,16 +105,9 @@ impl PolicySources {
 /// Decodes the bytes that follow the sources in a log entry. Older releases write none.
 pub(crate) fn read_metadata(mut bytes: &[u8]) -> PolicyMetadata {
     let Some(author) = read_text(&mut bytes) else { return PolicyMetadata::default() };
-    PolicyMetadata { author, replaces: bytes.try_get_u64_le().ok() }
-}
-
-/// Appends the length of `text` as a little-endian `u32`, then its bytes.
-pub(crate) fn put_text(out: &mut Vec<u8>, text: &str) {
-    out.put_u32_le(text.len() as u32);
-    out.put_slice(text.as_bytes());
+    PolicyMetadata { author, replaces: bytes.read_u64() }
 }
 
 pub(crate) fn read_text(bytes: &mut &[u8]) -> Option<String> {
-    let length = bytes.try_get_u32_le().ok()? as usize;
-    String::from_utf8(bytes.split_off(..length)?.to_vec()).ok()
+    String::from_utf8(bytes.read_bytes()?.to_vec()).ok()
 }

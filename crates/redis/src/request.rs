@@ -7,7 +7,7 @@
 //! which each unit's parts end with its reply. A response may cover only a prefix of the units, and
 //! the caller must then send the rest again.
 
-use tollkeeper_engine::store::framing::{put_bytes, put_bytes_with, read_array, read_bytes};
+use tollkeeper_engine::codec::{ByteReader, ByteWriter};
 use tollkeeper_engine::store::{DATABASES, QuotaUsage};
 
 use super::reply::Version;
@@ -37,13 +37,13 @@ pub struct AtomicUnit<'a> {
 impl<'a> AtomicUnit<'a> {
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend([self.flags, self.database]);
-        put_bytes(out, self.watched);
-        put_bytes(out, self.commands);
+        out.write_bytes(self.watched);
+        out.write_bytes(self.commands);
     }
 
     pub fn decode(bytes: &mut &'a [u8]) -> Option<Self> {
-        let [flags, database] = read_array(bytes).filter(|[_, database]| *database < DATABASES)?;
-        Some(Self { flags, database, watched: read_bytes(bytes)?, commands: read_bytes(bytes)? })
+        let [flags, database] = bytes.read_array().filter(|[_, database]| *database < DATABASES)?;
+        Some(Self { flags, database, watched: bytes.read_bytes()?, commands: bytes.read_bytes()? })
     }
 
     /// Decodes the units of a request, stopping at the first malformed one.
@@ -55,9 +55,9 @@ impl<'a> AtomicUnit<'a> {
     pub fn commands(&self) -> impl Iterator<Item = Vec<&'a [u8]>> + use<'a> {
         let mut bytes = self.commands;
         core::iter::from_fn(move || {
-            let count = u16::from_le_bytes(read_array(&mut bytes)?).into();
+            let count = bytes.read_u16()?.into();
             let mut words = Vec::with_capacity(count);
-            words.extend((0..count).map_while(|_| read_bytes(&mut bytes)));
+            words.extend((0..count).map_while(|_| bytes.read_bytes()));
             (count > 0 && words.len() == count).then_some(words)
         })
     }
@@ -66,10 +66,10 @@ impl<'a> AtomicUnit<'a> {
     /// malformed or does not fit.
     pub(super) fn first_command<'b>(&self, buffer: &'b mut [&'a [u8]]) -> Option<&'b [&'a [u8]]> {
         let mut bytes = self.commands;
-        let count = usize::from(u16::from_le_bytes(read_array(&mut bytes)?));
+        let count = usize::from(bytes.read_u16()?);
         let words = buffer.get_mut(..count)?;
         for word in words.iter_mut() {
-            *word = read_bytes(&mut bytes)?;
+            *word = bytes.read_bytes()?;
         }
         (count > 0).then_some(words)
     }
@@ -90,7 +90,7 @@ pub fn put_command<'a>(out: &mut Vec<u8>, words: impl IntoIterator<Item = &'a [u
 
     let mut count = 0_u16;
     for word in words {
-        put_bytes(out, word);
+        out.write_bytes(word);
         count += 1;
     }
     out[from..from + 2].copy_from_slice(&count.to_le_bytes());
@@ -164,7 +164,7 @@ impl<'a> ResponsePart<'a> {
         };
 
         out.extend(front);
-        put_bytes(out, bytes);
+        out.write_bytes(bytes);
         if let Self::Usage(_, usage, _) = self {
             out.extend([usage.used, usage.quota].map(i64::to_le_bytes).as_flattened());
         }
@@ -173,7 +173,7 @@ impl<'a> ResponsePart<'a> {
     /// Encodes a [`Self::Reply`] whose bytes `write` produces in place.
     pub fn encode_reply(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
         out.extend([REPLY, 0, 0]);
-        put_bytes_with(out, write);
+        out.write_bytes_with(write);
     }
 
     /// Decodes the parts of a response, stopping at the first malformed one.
@@ -185,9 +185,9 @@ impl<'a> ResponsePart<'a> {
     fn decode(response: &mut &'a [u8]) -> Option<Self> {
         use ProblemKind::{FailedCommand, RefusedScript, UnknownCommand};
 
-        let [code, first, second] = read_array(response)?;
-        let bytes = read_bytes(response)?;
-        let mut number = || read_array(response).map(i64::from_le_bytes);
+        let [code, first, second] = response.read_array()?;
+        let bytes = response.read_bytes()?;
+        let mut number = || response.read_i64();
 
         Some(match code {
             REPLY => Self::Reply(bytes),

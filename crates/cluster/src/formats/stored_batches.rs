@@ -5,6 +5,7 @@
 
 use bytes::{Bytes, BytesMut};
 use tollkeeper_engine::batch::CommandBatch;
+use tollkeeper_engine::codec::{ByteReader, ByteWriter};
 
 use crate::formats::entry::{decode_batch, encode_batch};
 
@@ -15,10 +16,9 @@ pub fn encode(batches: &[CommandBatch]) -> Vec<u8> {
     for batch in batches {
         let mut bytes = BytesMut::new();
         encode_batch(batch, &mut bytes);
-        file.extend((bytes.len() as u32).to_le_bytes());
-        file.extend_from_slice(&bytes);
+        file.write_bytes(&bytes);
     }
-    file.extend(crc32c::crc32c(&file).to_le_bytes());
+    file.write_u32(crc32c::crc32c(&file));
     file
 }
 
@@ -31,11 +31,9 @@ pub fn decode(file: &[u8]) -> Option<Vec<CommandBatch>> {
     }
 
     let mut batches = Vec::new();
-    while let Some((length, after)) = rest.split_first_chunk() {
-        let (bytes, after) = after.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-        decode_batch(Bytes::copy_from_slice(bytes), batches.push_mut(CommandBatch::default()))
-            .ok()?;
-        rest = after;
+    while !rest.is_empty() {
+        let bytes = Bytes::copy_from_slice(rest.read_bytes()?);
+        decode_batch(bytes, batches.push_mut(CommandBatch::default())).ok()?;
     }
-    rest.is_empty().then_some(batches)
+    Some(batches)
 }

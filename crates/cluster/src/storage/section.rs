@@ -19,7 +19,7 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use bytes::Buf;
+use tollkeeper_engine::codec::{ByteReader, ByteWriter};
 use tollkeeper_engine::time::WindowOffset;
 
 use crate::formats::wire;
@@ -47,18 +47,17 @@ pub(crate) fn encode_cluster_section(
     if window_offset != WindowOffset::NONE {
         length_and_flags |= HAS_WINDOW_OFFSET;
     }
-    out.extend_from_slice(&length_and_flags.to_le_bytes());
+    out.write_u32(length_and_flags);
     out.extend_from_slice(&meta);
 
     if !removed.is_empty() {
-        out.extend_from_slice(&(removed.len() as u32).to_le_bytes());
+        out.write_u32(removed.len() as u32);
         for node in removed {
-            out.extend_from_slice(&node.to_le_bytes());
+            out.write_u64(*node);
         }
     }
     if window_offset != WindowOffset::NONE {
-        out.extend_from_slice(&window_offset.seconds.to_le_bytes());
-        out.extend_from_slice(&window_offset.calendar_paused_at.to_le_bytes());
+        out.write_u32s(&[window_offset.seconds, window_offset.calendar_paused_at]);
     }
     out.extend_from_slice(records);
     out
@@ -73,30 +72,24 @@ pub(crate) struct ClusterSection<'a> {
     pub(crate) records: &'a [u8],
 }
 
-pub(crate) fn decode_cluster_section(bytes: &[u8]) -> io::Result<ClusterSection<'_>> {
+pub(crate) fn decode_cluster_section(mut bytes: &[u8]) -> io::Result<ClusterSection<'_>> {
     let damaged = || io::Error::other("the snapshot's cluster section is truncated");
-    let (length, rest) = bytes.split_first_chunk::<4>().ok_or_else(damaged)?;
-    let length_and_flags = u32::from_le_bytes(*length);
+    let length_and_flags = bytes.read_u32().ok_or_else(damaged)?;
     let meta_length = (length_and_flags & !(HAS_REMOVED_NODES | HAS_WINDOW_OFFSET)) as usize;
-    let (meta, mut records) = rest.split_at_checked(meta_length).ok_or_else(damaged)?;
+    let meta = bytes.read_slice(meta_length).ok_or_else(damaged)?;
     let meta = wire::decode_snapshot_meta(meta).map_err(io::Error::other)?;
 
     let mut removed = BTreeSet::new();
     if length_and_flags & HAS_REMOVED_NODES != 0 {
-        let (count, rest) = records.split_first_chunk::<4>().ok_or_else(damaged)?;
-        let bytes = 8 * u64::from(u32::from_le_bytes(*count));
-        let bytes = usize::try_from(bytes).map_err(|_| damaged())?;
-        let (nodes, rest) = rest.split_at_checked(bytes).ok_or_else(damaged)?;
-        removed.extend(nodes.as_chunks().0.iter().map(|node| NodeId::from_le_bytes(*node)));
-        records = rest;
+        removed.extend(bytes.read_list(ByteReader::read_u64).ok_or_else(damaged)?);
     }
 
     let mut window_offset = WindowOffset::NONE;
     if length_and_flags & HAS_WINDOW_OFFSET != 0 {
-        let mut number = || records.try_get_u32_le().map_err(|_| damaged());
+        let mut number = || bytes.read_u32().ok_or_else(damaged);
         window_offset = WindowOffset { seconds: number()?, calendar_paused_at: number()? };
     }
-    Ok(ClusterSection { meta, removed, window_offset, records })
+    Ok(ClusterSection { meta, removed, window_offset, records: bytes })
 }
 
 /// Returns the window offset in a snapshot's cluster section, or no offset if the section cannot be

@@ -5,6 +5,7 @@
 
 use std::io;
 
+use tollkeeper_engine::codec::ByteWriter;
 use tollkeeper_engine::kinds::Boundaries;
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::session::RequestId;
@@ -15,7 +16,6 @@ use tollkeeper_policy::{
 };
 
 use crate::chunks::{CHUNK_BYTES, LazyChunks, Sink};
-use crate::encoding::put_u64s;
 use crate::format::Format;
 
 use super::{KIND_BYTES, LENGTH_BYTES, kind};
@@ -92,10 +92,10 @@ pub(crate) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
             kind::SET_OVERRIDE
         }
         OperatorChange::RemoveOverride { api, limit, key, author, layer } => {
-            put_text(out, api.as_bytes());
-            put_text(out, limit.as_bytes());
+            out.write_bytes(api.as_bytes());
+            out.write_bytes(limit.as_bytes());
             put_key(out, key.as_deref());
-            put_text(out, author.as_bytes());
+            out.write_bytes(author.as_bytes());
             put_layer(out, *layer);
             kind::REMOVE_OVERRIDE
         }
@@ -106,16 +106,16 @@ pub(crate) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
             put_identity(out, api, attribute, value, account)
         }
         OperatorChange::Batch(changes) => {
-            out.extend_from_slice(&(changes.len() as u32).to_le_bytes());
+            out.write_u32(changes.len() as u32);
             for change in changes {
                 put_framed_change(out, change);
             }
             kind::BATCH
         }
         OperatorChange::RemoveIdentity { api, attribute, value } => {
-            put_text(out, api.as_bytes());
-            put_text(out, attribute.as_bytes());
-            put_text(out, value);
+            out.write_bytes(api.as_bytes());
+            out.write_bytes(attribute.as_bytes());
+            out.write_bytes(value);
             kind::REMOVE_IDENTITY
         }
         OperatorChange::SetCounters(set) => {
@@ -126,27 +126,27 @@ pub(crate) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
                 _ => (0, 0),
             };
             let Now { time, utc, .. } = set.now;
-            put_u64s(out, &[time.as_nanos(), utc.as_nanos(), set.used, session, sequence]);
+            out.write_u64s(&[time.as_nanos(), utc.as_nanos(), set.used, session, sequence]);
             // The cast is lossless: a valid change has at most `CHARGES_MAX` counters.
-            out.extend_from_slice(&(set.counters.len() as u16).to_le_bytes());
+            out.write_u16(set.counters.len() as u16);
             for counter in &set.counters {
                 put_counter(out, counter);
             }
             kind::SET_COUNTERS
         }
         OperatorChange::PutPrincipal(Principal { name, token, permissions, apis }) => {
-            put_text(out, name.as_bytes());
+            out.write_bytes(name.as_bytes());
             out.push(token.is_some().into());
             out.extend_from_slice(token.as_ref().map_or(&[], |token| token));
             // The cast is lossless: a valid principal has at most `PRINCIPAL_APIS_MAX` APIs.
             out.extend_from_slice(&[permissions.bits(), apis.len() as u8]);
             for api in apis {
-                put_text(out, api.as_bytes());
+                out.write_bytes(api.as_bytes());
             }
             kind::PUT_PRINCIPAL
         }
         OperatorChange::RemovePrincipal(name) => {
-            put_text(out, name.as_bytes());
+            out.write_bytes(name.as_bytes());
             kind::REMOVE_PRINCIPAL
         }
         OperatorChange::Credits(credits) => {
@@ -157,8 +157,8 @@ pub(crate) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
 }
 
 fn put_credit_changes(out: &mut Vec<u8>, credits: &CreditChanges) {
-    out.extend_from_slice(&credits.at.to_le_bytes());
-    out.extend_from_slice(&(credits.changes.len() as u16).to_le_bytes());
+    out.write_u32(credits.at);
+    out.write_u16(credits.changes.len() as u16);
     for credit_change in &credits.changes {
         credit_change.encode(out);
     }
@@ -172,23 +172,18 @@ fn put_identity(
     hash: &[u8],
     owner: AccountRef<'_>,
 ) -> u16 {
-    put_text(out, api.as_bytes());
-    put_text(out, attribute.as_bytes());
-    put_text(out, hash);
-    put_text(out, owner.account);
+    out.write_bytes(api.as_bytes());
+    out.write_bytes(attribute.as_bytes());
+    out.write_bytes(hash);
+    out.write_bytes(owner.account);
     put_optional_text(out, owner.tier);
     kind::PUT_IDENTITY
-}
-
-fn put_text(out: &mut Vec<u8>, text: &[u8]) {
-    out.extend_from_slice(&(text.len() as u32).to_le_bytes());
-    out.extend_from_slice(text);
 }
 
 fn put_optional_text(out: &mut Vec<u8>, text: Option<&[u8]>) {
     out.push(text.is_some().into());
     if let Some(text) = text {
-        put_text(out, text);
+        out.write_bytes(text);
     }
 }
 
@@ -198,15 +193,15 @@ fn put_key(out: &mut Vec<u8>, key: Option<&[(String, String)]>) {
         // The cast is lossless: a valid key has at most `KEY_ATTRIBUTES_MAX` attributes.
         out.push(key.len() as u8);
         for (name, value) in key {
-            put_text(out, name.as_bytes());
-            put_text(out, value.as_bytes());
+            out.write_bytes(name.as_bytes());
+            out.write_bytes(value.as_bytes());
         }
     }
 }
 
 fn put_override(out: &mut Vec<u8>, record: &OverrideRecord) {
-    put_text(out, record.api.as_bytes());
-    put_text(out, record.limit.as_bytes());
+    out.write_bytes(record.api.as_bytes());
+    out.write_bytes(record.limit.as_bytes());
     put_key(out, record.key.as_deref());
     put_optional_text(out, record.quota.as_deref().map(str::as_bytes));
 
@@ -216,10 +211,10 @@ fn put_override(out: &mut Vec<u8>, record: &OverrideRecord) {
 
     out.push(record.until.is_some().into());
     let until = record.until.unwrap_or_default();
-    put_u64s(out, &[until.as_nanos(), record.set_at.as_nanos()]);
+    out.write_u64s(&[until.as_nanos(), record.set_at.as_nanos()]);
 
-    put_text(out, record.author.as_bytes());
-    put_text(out, record.reason.as_bytes());
+    out.write_bytes(record.author.as_bytes());
+    out.write_bytes(record.reason.as_bytes());
     put_layer(out, record.layer);
 }
 
@@ -232,12 +227,11 @@ fn put_layer(out: &mut Vec<u8>, layer: u8) {
 }
 
 fn put_counter(out: &mut Vec<u8>, counter: &SetCounter) {
-    let [high, low] = counter.key.to_words();
-    put_u64s(out, &[high, low]);
+    out.write_key(counter.key);
     out.push(counter.quota.kind() as u8);
-    put_u64s(out, &quota_to_words(&counter.quota));
+    out.write_u64s(&quota_to_words(&counter.quota));
     for name in [&counter.api, &counter.limit, &counter.window] {
-        put_text(out, name.as_bytes());
+        out.write_bytes(name.as_bytes());
     }
 }
 

@@ -4,10 +4,11 @@
 //! the invalid one had been synced. Otherwise the rest of the file is a torn tail.
 
 use bytes::Bytes;
+use tollkeeper_engine::codec::ByteReader;
 use tollkeeper_engine::time::{Timestamp, UtcTime};
 
 use crate::change_codec::{DecodeChangeError, read_change};
-use crate::encoding::{ByteReader, checksum_mismatch, u32_at};
+use crate::encoding::{checksum_mismatch, u32_at};
 use crate::layout::{Damage, verify_header};
 
 use super::{
@@ -106,16 +107,16 @@ impl RecordHeader {
     /// Parses a header without verifying its checksums.
     fn read(bytes: &[u8]) -> Option<Self> {
         let header = bytes.first_chunk::<RECORD_HEADER_BYTES>()?;
-        let mut reader = ByteReader(&header[4..]);
-        let kind = reader.u16();
-        let zero = reader.u16();
-        let length = reader.u32();
-        let payload_checksum = reader.u32();
-        let number = reader.u64();
-        let time = Timestamp::from_nanos(reader.u64());
-        let wall = UtcTime::from_nanos(reader.u64());
-        let offset = reader.u64();
-        let synced_bytes = reader.u64();
+        let mut reader = &header[4..];
+        let kind = reader.read_u16()?;
+        let zero = reader.read_u16()?;
+        let length = reader.read_u32()?;
+        let payload_checksum = reader.read_u32()?;
+        let number = reader.read_u64()?;
+        let time = Timestamp::from_nanos(reader.read_u64()?);
+        let wall = UtcTime::from_nanos(reader.read_u64()?);
+        let offset = reader.read_u64()?;
+        let synced_bytes = reader.read_u64()?;
 
         let is_record = header[..4] == RECORD_MAGIC && zero == 0;
         let meta = ChangeMeta { number, time, wall };
@@ -146,10 +147,10 @@ impl RecordHeader {
 fn verify(bytes: &[u8], instance: [u8; 16]) -> Result<(usize, ChangeMeta), ChangeFileDamage> {
     let damage = |offset: usize, detail: String| ChangeFileDamage { offset: offset as u64, detail };
     let wrong_magic_message = "the file does not begin with `TKHAND`";
-    let (mut reader, file_checksum) =
+    let (mut fields, file_checksum) =
         verify_header::<HEADER_BYTES>(bytes, MAGIC, VERSION, wrong_magic_message)
             .map_err(|Damage { offset, detail, .. }| ChangeFileDamage { offset, detail })?;
-    if reader.array() != instance {
+    if fields.read_array() != Some(instance) {
         return Err(damage(INSTANCE_OFFSET, "the file belongs to another instance".to_owned()));
     }
 

@@ -3,8 +3,9 @@
 use std::io;
 use std::sync::Arc;
 
+use tollkeeper_engine::codec::ByteWriter;
+
 use crate::change_codec::{CHANGE_BYTES_MAX, put_change};
-use crate::encoding::put_u64s;
 use crate::format::Format;
 use crate::instance::InstanceFile;
 use crate::storage::{File, Storage};
@@ -162,12 +163,12 @@ impl OpenFile {
     fn new(file: Box<dyn File>, instance: [u8; 16]) -> Self {
         let mut buffer = Vec::with_capacity(WRITE_BYTES);
         buffer.extend_from_slice(&MAGIC);
-        buffer.extend_from_slice(&VERSION.to_le_bytes());
+        buffer.write_u32(VERSION);
         buffer.extend_from_slice(&[0; 4]);
         buffer.extend_from_slice(&instance);
         buffer.extend_from_slice(&[0; 4]);
         let checksum = crc32c::crc32c(&buffer);
-        buffer.extend_from_slice(&checksum.to_le_bytes());
+        buffer.write_u32(checksum);
 
         Self {
             file,
@@ -204,18 +205,18 @@ impl OpenFile {
     fn put_record(&mut self, kind: u16, payload: &[u8]) {
         let start = self.buffer.len();
         self.buffer.extend_from_slice(&RECORD_MAGIC);
-        self.buffer.extend_from_slice(&kind.to_le_bytes());
+        self.buffer.write_u16(kind);
         self.buffer.extend_from_slice(&[0; 2]);
-        self.buffer.extend_from_slice(&(payload.len() as u32).to_le_bytes());
-        self.buffer.extend_from_slice(&crc32c::crc32c(payload).to_le_bytes());
+        self.buffer.write_u32(payload.len() as u32);
+        self.buffer.write_u32(crc32c::crc32c(payload));
         let ChangeMeta { number, time, wall } = self.last;
         let numbers = [number, time.as_nanos(), wall.as_nanos(), self.bytes, self.synced_bytes];
-        put_u64s(&mut self.buffer, &numbers);
+        self.buffer.write_u64s(&numbers);
 
         let checksum = crc32c::crc32c_append(self.header_checksum, &self.buffer[start..]);
-        self.buffer.extend_from_slice(&checksum.to_le_bytes());
+        self.buffer.write_u32(checksum);
         self.chain = crc32c::crc32c_append(self.chain, &self.buffer[start..]);
-        self.buffer.extend_from_slice(&self.chain.to_le_bytes());
+        self.buffer.write_u32(self.chain);
         debug_assert_eq!(self.buffer.len() - start, RECORD_HEADER_BYTES, "the header is complete");
 
         self.buffer.extend_from_slice(payload);

@@ -1,8 +1,9 @@
 //! The header of a snapshot file.
 
+use tollkeeper_engine::codec::{ByteReader, ByteWriter};
 use tollkeeper_engine::time::{Timestamp, UtcTime};
 
-use crate::encoding::{ByteReader, checksum_mismatch, put_u64s, u32_at};
+use crate::encoding::{HEADER_IS_COMPLETE, checksum_mismatch, u32_at};
 use crate::instance;
 
 use super::{Damage, HEADER_BYTES, KEY_DERIVATION_VERSION_OFFSET, VERSION};
@@ -49,8 +50,8 @@ impl SnapshotHeader {
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut out = Vec::with_capacity(HEADER_BYTES);
         out.extend_from_slice(&MAGIC);
-        out.extend_from_slice(&VERSION.to_le_bytes());
-        out.extend_from_slice(&(HEADER_BYTES as u32).to_le_bytes());
+        out.write_u32(VERSION);
+        out.write_u32(HEADER_BYTES as u32);
         out.extend_from_slice(&self.instance);
         out.extend_from_slice(&self.seed);
         let numbers = [
@@ -64,11 +65,11 @@ impl SnapshotHeader {
             self.applied.term,
             self.sessions_opened,
         ];
-        put_u64s(&mut out, &numbers);
-        out.extend_from_slice(&instance::KEY_DERIVATION_VERSION.to_le_bytes());
+        out.write_u64s(&numbers);
+        out.write_u32(instance::KEY_DERIVATION_VERSION);
 
         let checksum = crc32c::crc32c(&out);
-        out.extend_from_slice(&checksum.to_le_bytes());
+        out.write_u32(checksum);
         out.try_into().expect("the fields fill the header exactly")
     }
 
@@ -76,22 +77,11 @@ impl SnapshotHeader {
     /// corrupt or has an unsupported version.
     pub fn decode(bytes: &[u8]) -> Result<(Self, u32), Damage> {
         let wrong_magic_message = "the file is not a snapshot: it does not begin with `TKSNAP`";
-        let (mut reader, checksum) =
+        let (fields, checksum) =
             verify_header::<HEADER_BYTES>(bytes, MAGIC, VERSION, wrong_magic_message)?;
-        let header = Self {
-            instance: reader.array(),
-            seed: reader.array(),
-            number: reader.u64(),
-            time: Timestamp::from_nanos(reader.u64()),
-            utc: UtcTime::from_nanos(reader.u64()),
-            wall: UtcTime::from_nanos(reader.u64()),
-            policy_version: reader.u64(),
-            next_permit: reader.u64(),
-            applied: LastApplied { index: reader.u64(), term: reader.u64() },
-            sessions_opened: reader.u64(),
-        };
+        let header = Self::read_fields(fields).expect(HEADER_IS_COMPLETE);
 
-        match reader.u32() {
+        match u32_at(bytes, KEY_DERIVATION_VERSION_OFFSET) {
             // Format 2 has zeros in place of the key derivation version.
             0 | instance::KEY_DERIVATION_VERSION => Ok((header, checksum)),
             keys => {
@@ -103,16 +93,31 @@ impl SnapshotHeader {
             }
         }
     }
+
+    fn read_fields(mut bytes: &[u8]) -> Option<Self> {
+        Some(Self {
+            instance: bytes.read_array()?,
+            seed: bytes.read_array()?,
+            number: bytes.read_u64()?,
+            time: Timestamp::from_nanos(bytes.read_u64()?),
+            utc: UtcTime::from_nanos(bytes.read_u64()?),
+            wall: UtcTime::from_nanos(bytes.read_u64()?),
+            policy_version: bytes.read_u64()?,
+            next_permit: bytes.read_u64()?,
+            applied: LastApplied { index: bytes.read_u64()?, term: bytes.read_u64()? },
+            sessions_opened: bytes.read_u64()?,
+        })
+    }
 }
 
 /// Verifies the magic, version and trailing checksum of the `N`-byte header of a snapshot or change
-/// file. Returns a reader positioned at offset 16, and the checksum.
+/// file. Returns the header from offset 16 on, and the checksum.
 pub(crate) fn verify_header<'a, const N: usize>(
     bytes: &'a [u8],
     magic: [u8; 8],
     version: u32,
     wrong_magic_message: &str,
-) -> Result<(ByteReader<'a>, u32), Damage> {
+) -> Result<(&'a [u8], u32), Damage> {
     let damage = |offset, detail| Err(Damage { section: None, offset, detail });
     let Some(header) = bytes.first_chunk::<N>() else {
         return damage(0, format!("the file has {} bytes, but a header has {N}", bytes.len()));
@@ -132,5 +137,5 @@ pub(crate) fn verify_header<'a, const N: usize>(
     if found != checksum {
         return damage(0, checksum_mismatch(checksum, found));
     }
-    Ok((ByteReader(&header[FIELDS_OFFSET..]), checksum))
+    Ok((&header[FIELDS_OFFSET..], checksum))
 }

@@ -7,6 +7,7 @@
 //! length (see the engine's `table/snapshot.rs`).
 
 use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::codec::{ByteReader, ByteWriter};
 use tollkeeper_engine::kinds::{Ring, SUB_WINDOWS};
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::quota::Kind;
@@ -14,19 +15,19 @@ use tollkeeper_engine::session::{IssuedPermit, SavedSession};
 use tollkeeper_engine::table::{Counter, CounterState, InvalidCounter, SavedPermitEntry};
 use tollkeeper_engine::time::{Nanos, Timestamp};
 
-use crate::encoding::{ByteReader, put_u64s};
-
 use super::{LimitName, NARROW_BYTES, SectionKind};
+use CounterError::{RingTruncated, Truncated};
 
 const RING_HEADER_BYTES: usize = 40;
 /// The size of a ring whose counts have the smallest width.
 pub(super) const RING_BYTES_MIN: usize = RING_HEADER_BYTES + SUB_WINDOWS * size_of::<u16>();
-const LIMIT_HEADER_BYTES: usize = 10;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CounterError {
     #[error("the kind of a limit is unknown")]
     UnknownLimitKind,
+    #[error("a counter is truncated")]
+    Truncated,
     #[error("a sliding window is truncated")]
     RingTruncated,
     #[error("the counts of a sliding window must be 2, 4 or 8 bytes wide")]
@@ -71,11 +72,11 @@ pub(crate) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
             out.extend_from_slice(&record);
         }
         CounterState::Cell(words) => {
-            put_u64s(out, &[high, low]);
-            put_u64s(out, &words);
+            out.write_u64s(&[high, low]);
+            out.write_u64s(&words);
             out.extend_from_slice(&limit);
             out.extend_from_slice(&[counter.kind as u8, detail_high]);
-            out.extend_from_slice(&detail_low.to_le_bytes());
+            out.write_u32(detail_low);
         }
         CounterState::Ring(ring) => {
             // All counts are stored with the width that the highest one needs.
@@ -86,11 +87,11 @@ pub(crate) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
                 _ => 8,
             };
 
-            put_u64s(out, &[high, low]);
+            out.write_u64s(&[high, low]);
             out.extend_from_slice(&limit);
             out.extend_from_slice(&[counter.kind as u8, width as u8]);
-            out.extend_from_slice(&counter.detail.to_le_bytes());
-            put_u64s(out, &[ring.newest, ring.sub_ns]);
+            out.write_u32(counter.detail);
+            out.write_u64s(&[ring.newest, ring.sub_ns]);
             for count in ring.counts {
                 out.extend_from_slice(&count.to_le_bytes()[..width]);
             }
@@ -98,7 +99,14 @@ pub(crate) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
         CounterState::PermitEntry(permit_entry) => {
             let expires_at = permit_entry.expires_at.as_nanos();
             let lease = permit_entry.lease.get();
-            put_u64s(out, &[high, low, permit_entry.serial, permit_entry.units, expires_at, lease]);
+            out.write_u64s(&[
+                high,
+                low,
+                permit_entry.serial,
+                permit_entry.units,
+                expires_at,
+                lease,
+            ]);
             out.extend_from_slice(&limit);
             out.extend_from_slice(&[permit_entry.number, 0, 0, 0, 0, 0]);
         }
@@ -113,10 +121,10 @@ pub(crate) fn put_limit(out: &mut Vec<u8>, limit: &LimitName) -> bool {
         return false;
     }
 
-    out.extend_from_slice(&limit.id.0.to_le_bytes());
+    out.write_u16(limit.id.0);
     out.extend_from_slice(&[limit.kind as u8, 0]);
     for name in names {
-        out.extend_from_slice(&(name.len() as u16).to_le_bytes());
+        out.write_u16(name.len() as u16);
     }
     for name in names {
         out.extend_from_slice(name.as_bytes());
@@ -125,155 +133,117 @@ pub(crate) fn put_limit(out: &mut Vec<u8>, limit: &LimitName) -> bool {
 }
 
 pub(crate) fn put_window(out: &mut Vec<u8>, window: Nanos) {
-    put_u64s(out, &[window.get()]);
+    out.write_u64(window.get());
 }
 
 pub(crate) fn put_session(out: &mut Vec<u8>, session: &SavedSession) {
-    put_u64s(out, &[session.id, session.highest, session.used_at.as_nanos()]);
-    put_u64s(out, &session.completed);
-    put_u64s(out, &[session.owner]);
+    out.write_u64s(&[session.id, session.highest, session.used_at.as_nanos()]);
+    out.write_u64s(&session.completed);
+    out.write_u64(session.owner);
 }
 
 /// Appends a record for each of the session's permits, and returns their number.
 pub(crate) fn put_session_permits(out: &mut Vec<u8>, session: &SavedSession) -> u32 {
     for (sequence, permit) in &session.permits {
-        put_u64s(out, &[session.id, *sequence]);
+        out.write_u64s(&[session.id, *sequence]);
         out.extend_from_slice(&permit.id.0);
-        put_u64s(out, &[permit.expires_at.as_nanos(), permit.references.into()]);
+        out.write_u64s(&[permit.expires_at.as_nanos(), permit.references.into()]);
     }
     session.permits.len() as u32
 }
 
-impl ByteReader<'_> {
-    fn kind(&mut self) -> Result<Kind, CounterError> {
-        limit_kind(self.u8()).ok_or(CounterError::UnknownLimitKind)
+/// Reads a counter from a section of `kind`. A sliding window is decoded into `ring`, which the
+/// counter borrows.
+#[inline]
+pub(super) fn read_counter<'r>(
+    bytes: &mut &[u8],
+    kind: SectionKind,
+    ring: &'r mut Ring,
+) -> Result<Counter<'r>, CounterError> {
+    let (key, state) = match kind {
+        SectionKind::Narrow => (bytes.read_key(), bytes.read_u64().map(CounterState::Narrow)),
+        SectionKind::Cells => (bytes.read_key(), bytes.read_u64s().map(CounterState::Cell)),
+        SectionKind::Rings => return read_ring(bytes, ring),
+        SectionKind::PermitEntries => return read_permit_entry(bytes).ok_or(Truncated),
+        _ => return Err(CounterError::WrongSection),
+    };
+    let (key, state) = key.zip(state).ok_or(Truncated)?;
+    let limit = LimitId(bytes.read_u16().ok_or(Truncated)?);
+    let [kind, detail_high] = bytes.read_array().ok_or(Truncated)?;
+    let kind = limit_kind(kind).ok_or(CounterError::UnknownLimitKind)?;
+    let detail = u32::from(detail_high) << 24 | bytes.read_u32().ok_or(Truncated)?;
+    Ok(Counter { key, kind, limit, detail, state })
+}
+
+fn read_ring<'r>(bytes: &mut &[u8], ring: &'r mut Ring) -> Result<Counter<'r>, CounterError> {
+    let key = bytes.read_key().ok_or(RingTruncated)?;
+    let limit = LimitId(bytes.read_u16().ok_or(RingTruncated)?);
+    let [kind, width] = bytes.read_array().ok_or(RingTruncated)?;
+    let detail = bytes.read_u32().ok_or(RingTruncated)?;
+    [ring.newest, ring.sub_ns] = bytes.read_u64s().ok_or(RingTruncated)?;
+    ring.total = 0;
+
+    let kind = limit_kind(kind).ok_or(CounterError::UnknownLimitKind)?;
+    if ![2, 4, 8].contains(&width) {
+        return Err(CounterError::RingWidth);
     }
-
-    /// Joins the two fields into which `put_counter` splits a detail.
-    fn detail(&mut self) -> u32 {
-        u32::from(self.u8()) << 24 | self.u32()
+    let mut counts = bytes.read_slice(SUB_WINDOWS * usize::from(width)).ok_or(RingTruncated)?;
+    for count in &mut ring.counts {
+        let read = match width {
+            2 => counts.read_u16().map(u64::from),
+            4 => counts.read_u32().map(u64::from),
+            _ => counts.read_u64(),
+        };
+        *count = read.ok_or(RingTruncated)?;
+        ring.total = ring.total.checked_add(*count).ok_or(CounterError::RingOverflow)?;
     }
+    Ok(Counter { key, kind, limit, detail, state: CounterState::Ring(ring) })
+}
 
-    pub(super) fn narrow(&mut self) -> Result<Counter<'static>, CounterError> {
-        let key = self.key();
-        let value = self.u64();
-        let limit = LimitId(self.u16());
-        let kind = self.kind()?;
-        Ok(Counter { key, kind, limit, detail: self.detail(), state: CounterState::Narrow(value) })
-    }
+fn read_permit_entry(bytes: &mut &[u8]) -> Option<Counter<'static>> {
+    let key = bytes.read_key()?;
+    let [serial, units] = bytes.read_u64s()?;
+    let expires_at = Timestamp::from_nanos(bytes.read_u64()?);
+    let lease = Nanos::new(bytes.read_u64()?);
+    let limit = LimitId(bytes.read_u16()?);
+    let [number, _padding @ ..] = bytes.read_array::<6>()?;
+    let entry = SavedPermitEntry { serial, number, units, expires_at, lease };
+    let state = CounterState::PermitEntry(entry);
+    Some(Counter { key, kind: Kind::Concurrent, limit, detail: u16::MAX.into(), state })
+}
 
-    pub(super) fn cell(&mut self) -> Result<Counter<'static>, CounterError> {
-        let key = self.key();
-        let cell = [self.u64(), self.u64(), self.u64(), self.u64()];
-        let limit = LimitId(self.u16());
-        let kind = self.kind()?;
-        Ok(Counter { key, kind, limit, detail: self.detail(), state: CounterState::Cell(cell) })
-    }
+pub(crate) fn read_limit(bytes: &mut &[u8]) -> Option<LimitName> {
+    let id = LimitId(bytes.read_u16()?);
+    let [kind, _padding] = bytes.read_array()?;
+    let lengths = [bytes.read_u16()?, bytes.read_u16()?, bytes.read_u16()?];
+    let read_text = |length: u16| String::from_utf8(bytes.read_slice(length.into())?.into()).ok();
+    let [api, name, window] = lengths.map(read_text);
+    Some(LimitName { id, kind: limit_kind(kind)?, api: api?, name: name?, window: window? })
+}
 
-    /// Decodes a sliding window into `ring`, which the returned counter borrows.
-    pub(super) fn ring<'r>(&mut self, ring: &'r mut Ring) -> Result<Counter<'r>, CounterError> {
-        if self.0.len() < RING_HEADER_BYTES {
-            return Err(CounterError::RingTruncated);
-        }
+/// Reads a session without its permits, payers and retroactive charges, which have their own
+/// sections.
+pub(super) fn read_session(bytes: &mut &[u8]) -> Option<SavedSession> {
+    Some(SavedSession {
+        id: bytes.read_u64()?,
+        highest: bytes.read_u64()?,
+        used_at: Timestamp::from_nanos(bytes.read_u64()?),
+        completed: bytes.read_u64s()?,
+        owner: bytes.read_u64()?,
+        permits: Vec::new(),
+        payers: Vec::new(),
+        retroactive_charged: None,
+    })
+}
 
-        let key = self.key();
-        let limit = LimitId(self.u16());
-        let kind = self.kind()?;
-        let width = usize::from(self.u8());
-        let detail = self.u32();
-        ring.newest = self.u64();
-        ring.sub_ns = self.u64();
-        ring.total = 0;
-
-        if ![2, 4, 8].contains(&width) {
-            return Err(CounterError::RingWidth);
-        }
-        if self.0.len() < SUB_WINDOWS * width {
-            return Err(CounterError::RingTruncated);
-        }
-
-        for count in &mut ring.counts {
-            *count = match width {
-                2 => self.u16().into(),
-                4 => self.u32().into(),
-                _ => self.u64(),
-            };
-            let total = ring.total.checked_add(*count);
-            ring.total = total.ok_or(CounterError::RingOverflow)?;
-        }
-        Ok(Counter { key, kind, limit, detail, state: CounterState::Ring(ring) })
-    }
-
-    pub(super) fn permit_entry(&mut self) -> Counter<'static> {
-        let key = self.key();
-        let serial = self.u64();
-        let units = self.u64();
-        let expires_at = Timestamp::from_nanos(self.u64());
-        let lease = Nanos::new(self.u64());
-        let limit = LimitId(self.u16());
-        let number = self.u8();
-        let _padding = self.array::<5>();
-        let state = CounterState::PermitEntry(SavedPermitEntry {
-            serial,
-            number,
-            units,
-            expires_at,
-            lease,
-        });
-        Counter { key, kind: Kind::Concurrent, limit, detail: u16::MAX.into(), state }
-    }
-
-    pub(crate) fn limit(&mut self) -> Option<LimitName> {
-        if self.0.len() < LIMIT_HEADER_BYTES {
-            return None;
-        }
-        let id = LimitId(self.u16());
-        let kind = limit_kind(self.u8())?;
-        let _padding = self.u8();
-
-        let api_bytes = self.u16();
-        let name_bytes = self.u16();
-        let window_bytes = self.u16();
-        let api = self.text(api_bytes)?;
-        let name = self.text(name_bytes)?;
-        let window = self.text(window_bytes)?;
-        Some(LimitName { id, kind, api, name, window })
-    }
-
-    fn text(&mut self, length: u16) -> Option<String> {
-        let (text, rest) = self.0.split_at_checked(length.into())?;
-        self.0 = rest;
-        Some(core::str::from_utf8(text).ok()?.to_owned())
-    }
-
-    /// Reads a session without its permits, payers and retroactive charges, which have their own
-    /// sections.
-    pub(super) fn session(&mut self) -> SavedSession {
-        let id = self.u64();
-        let highest = self.u64();
-        let used_at = Timestamp::from_nanos(self.u64());
-        let completed = core::array::from_fn(|_| self.u64());
-        SavedSession {
-            id,
-            owner: self.u64(),
-            highest,
-            used_at,
-            completed,
-            permits: Vec::new(),
-            payers: Vec::new(),
-            retroactive_charged: None,
-        }
-    }
-
-    /// Returns the session id and sequence number of a request, and the permit that it received.
-    pub(super) fn session_permit(&mut self) -> ([u64; 2], IssuedPermit) {
-        let request = [self.u64(), self.u64()];
-        let id = PermitId(self.array());
-        let expires_at = Timestamp::from_nanos(self.u64());
-        let references = self.u32();
-        let _padding = self.u32();
-        (request, IssuedPermit { id, expires_at, references })
-    }
+/// Returns the session id and sequence number of a request, and the permit that it received.
+pub(super) fn read_session_permit(bytes: &mut &[u8]) -> Option<([u64; 2], IssuedPermit)> {
+    let request = bytes.read_u64s()?;
+    let id = PermitId(bytes.read_array()?);
+    let expires_at = Timestamp::from_nanos(bytes.read_u64()?);
+    let references = bytes.read_u32()?;
+    let _padding = bytes.read_u32()?;
+    Some((request, IssuedPermit { id, expires_at, references }))
 }
 
 pub(crate) fn limit_kind(number: u8) -> Option<Kind> {

@@ -9,19 +9,21 @@ use core::ops::Range;
 use std::borrow::Cow;
 
 use tollkeeper_engine::chain::Payers;
+use tollkeeper_engine::codec::{ByteReader, ByteWriter};
 use tollkeeper_engine::kinds::{Ring, SUB_WINDOWS};
 use tollkeeper_engine::session::{IssuedPermit, SavedSession, WINDOW};
 use tollkeeper_engine::table::{Counter, InvalidCounter};
 use tollkeeper_engine::time::Nanos;
 
-use crate::encoding::{ByteReader, checksum_mismatch, put_u64s, u32_at};
+use crate::encoding::{checksum_mismatch, u16_at, u32_at, u64_at};
 
 use super::legacy::format_2::{legacy_record_bytes, widen};
-use super::records::{CounterError, RING_BYTES_MIN};
+use super::records::{
+    CounterError, RING_BYTES_MIN, read_counter, read_session, read_session_permit,
+};
 use super::{
     Damage, END_BYTES, HEADER_BYTES, KEY_DERIVATION_VERSION_OFFSET, SECTION_HEADER_BYTES,
-    SESSION_BYTES, SESSION_PAYERS_BYTES, SESSION_PERMIT_BYTES, SectionKind, SnapshotCounts,
-    SnapshotHeader, WINDOW_BYTES,
+    SectionKind, SnapshotCounts, SnapshotHeader,
 };
 
 const SECTION_MAGIC: [u8; 4] = *b"SECT";
@@ -99,15 +101,15 @@ impl SectionEncoder {
 
         let mut out = Vec::with_capacity(SECTION_HEADER_BYTES);
         out.extend_from_slice(&SECTION_MAGIC);
-        out.extend_from_slice(&(kind as u16).to_le_bytes());
-        out.extend_from_slice(&u16::from(is_before_image).to_le_bytes());
-        out.extend_from_slice(&number.to_le_bytes());
-        out.extend_from_slice(&records.to_le_bytes());
-        out.extend_from_slice(&(length as u64).to_le_bytes());
-        out.extend_from_slice(&checksum.to_le_bytes());
+        out.write_u16(kind as u16);
+        out.write_u16(u16::from(is_before_image));
+        out.write_u32(number);
+        out.write_u32(records);
+        out.write_u64(length as u64);
+        out.write_u32(checksum);
 
         self.chain = crc32c::crc32c_append(self.chain, &out);
-        out.extend_from_slice(&self.chain.to_le_bytes());
+        out.write_u32(self.chain);
         out.try_into().expect("the fields fill the header exactly")
     }
 
@@ -128,7 +130,7 @@ impl SectionEncoder {
             snapshot_counts.bytes,
         ];
         let mut payload = Vec::with_capacity(END_BYTES);
-        put_u64s(&mut payload, &numbers);
+        payload.write_u64s(&numbers);
         let mut out = self.encode_header(SectionKind::End, false, 1, &payload).to_vec();
         out.extend_from_slice(&payload);
         (snapshot_counts, out)
@@ -203,18 +205,17 @@ fn read_section(
     }
     *chain = found;
 
-    let mut reader = ByteReader(&header[KIND_OFFSET..]);
-    let kind = reader.u16();
-    let before_image = reader.u16();
+    let kind = u16_at(header, KIND_OFFSET);
+    let before_image = u16_at(header, 6);
     let Some(kind) = SectionKind::ALL.into_iter().find(|known| *known as u16 == kind) else {
         let detail = format!("kind {kind} is unknown");
         return Err(unreadable_header(number, offset + KIND_OFFSET, detail));
     };
 
     let damage = |detail| Damage { section: Some((number, kind)), offset: offset as u64, detail };
-    let found_number = reader.u32();
-    let records = reader.u32();
-    let length = reader.u64();
+    let found_number = u32_at(header, 8);
+    let records = u32_at(header, 12);
+    let length = u64_at(header, 16);
     if header[..KIND_OFFSET] != SECTION_MAGIC || found_number != number || before_image > 1 {
         let detail = "the header has a wrong magic, number or before-image field";
         return Err(damage(detail.to_owned()));
@@ -229,7 +230,7 @@ fn read_section(
     };
 
     let is_pre_image = before_image == 1;
-    let checksum = reader.u32();
+    let checksum = u32_at(header, 24);
     Ok(Section { number, kind, is_pre_image, records, payload: start..end, checksum })
 }
 
@@ -240,18 +241,20 @@ fn unreadable_header(number: u32, offset: usize, detail: String) -> Damage {
 
 /// Decodes the end section's payload. The payload has no count of Redis keys, so the caller
 /// supplies the count from the section headers.
-fn read_counts(payload: &[u8], redis_keys: u64) -> SnapshotCounts {
-    let mut reader = ByteReader(payload);
+fn read_counts(mut payload: &[u8], redis_keys: u64) -> SnapshotCounts {
+    // An end section without a record counts nothing, so it never matches the file.
+    let [narrow, cells, rings, permit_entries, sessions, before_images, sections, bytes] =
+        payload.read_u64s().unwrap_or_default();
     SnapshotCounts {
-        narrow: reader.u64(),
-        cells: reader.u64(),
-        rings: reader.u64(),
-        permit_entries: reader.u64(),
+        narrow,
+        cells,
+        rings,
+        permit_entries,
         redis_keys,
-        sessions: reader.u64(),
-        before_images: reader.u64(),
-        sections: reader.u64(),
-        bytes: reader.u64(),
+        sessions,
+        before_images,
+        sections,
+        bytes,
     }
 }
 
@@ -305,67 +308,59 @@ impl Section {
     ) -> Result<(), Damage> {
         let mut ring = Ring { sub_ns: 0, newest: 0, counts: [0; SUB_WINDOWS], total: 0 };
         self.for_each_record(bytes, |reader| {
-            let counter = match self.kind {
-                SectionKind::Narrow => reader.narrow()?,
-                SectionKind::Cells => reader.cell()?,
-                SectionKind::PermitEntries => reader.permit_entry(),
-                SectionKind::Rings => reader.ring(&mut ring)?,
-                _ => return Err(CounterError::WrongSection),
-            };
+            let counter = read_counter(reader, self.kind, &mut ring)?;
             each(&counter).map_err(CounterError::Invalid)
         })
     }
 
     /// Decodes a `Windows` section.
     pub fn windows(&self, bytes: &[u8]) -> Vec<Nanos> {
-        let records = bytes[self.payload.clone()].chunks_exact(WINDOW_BYTES);
-        records.map(|record| Nanos::new(ByteReader(record).u64())).collect()
+        self.fixed_records(bytes, |record| record.read_u64().map(Nanos::new))
     }
 
     /// Decodes a `Sessions` section.
     pub fn sessions(&self, bytes: &[u8]) -> Vec<SavedSession> {
-        let payload = self.read_payload(bytes);
-        let records = payload.chunks_exact(SESSION_BYTES);
-        records.map(|record| ByteReader(record).session()).collect()
+        self.fixed_records(bytes, read_session)
     }
 
     /// Decodes a `SessionPayers` section into session ids and the payers of their requests.
     pub fn session_payers(&self, bytes: &[u8]) -> Vec<(u64, Vec<Payers>)> {
-        let mut sessions = Vec::new();
-        for record in self.read_payload(bytes).chunks_exact(SESSION_PAYERS_BYTES) {
-            let mut reader = ByteReader(record);
-            let session = reader.u64();
-            let payers = (0..WINDOW).map(|_| Payers(reader.u16())).collect();
-            sessions.push((session, payers));
-        }
-        sessions
+        self.fixed_records(bytes, |record| {
+            let session = record.read_u64()?;
+            let payers = (0..WINDOW).map(|_| record.read_u16().map(Payers));
+            Some((session, payers.collect::<Option<_>>()?))
+        })
     }
 
     /// Decodes a `SessionPermits` section. Each permit comes with the session id and sequence
     /// number of its request.
     pub fn session_permits(&self, bytes: &[u8]) -> Vec<([u64; 2], IssuedPermit)> {
-        let payload = self.read_payload(bytes);
-        let records = payload.chunks_exact(SESSION_PERMIT_BYTES);
-        records.map(|record| ByteReader(record).session_permit()).collect()
+        self.fixed_records(bytes, read_session_permit)
+    }
+
+    /// Decodes records of a fixed size. `check_records` has verified that they fill the payload.
+    fn fixed_records<T>(&self, bytes: &[u8], read: fn(&mut &[u8]) -> Option<T>) -> Vec<T> {
+        let mut rest = &*self.read_payload(bytes);
+        core::iter::from_fn(|| read(&mut rest)).collect()
     }
 
     /// Calls `read` once per record, and fails if any bytes remain.
     pub(crate) fn for_each_record<E: fmt::Display>(
         &self,
         bytes: &[u8],
-        mut read: impl FnMut(&mut ByteReader<'_>) -> Result<(), E>,
+        mut read: impl FnMut(&mut &[u8]) -> Result<(), E>,
     ) -> Result<(), Damage> {
         let payload = &bytes[self.payload.clone()];
-        let mut reader = ByteReader(payload);
+        let mut reader = payload;
         for _ in 0..self.records {
-            let offset = payload.len() - reader.0.len();
+            let offset = payload.len() - reader.len();
             read(&mut reader).map_err(|error| self.damage(offset, error.to_string()))?;
         }
 
-        if reader.0.is_empty() {
+        if reader.is_empty() {
             return Ok(());
         }
-        let detail = format!("{} bytes follow after {} records", reader.0.len(), self.records);
-        Err(self.damage(payload.len() - reader.0.len(), detail))
+        let detail = format!("{} bytes follow after {} records", reader.len(), self.records);
+        Err(self.damage(payload.len() - reader.len(), detail))
     }
 }

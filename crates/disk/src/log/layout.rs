@@ -15,8 +15,9 @@
 //!   previous record's chain checksum, so it also proves the order of the records.
 
 use bytes::Bytes;
+use tollkeeper_engine::codec::ByteWriter;
 
-use crate::encoding::{checksum_mismatch, put_u64s, u32_at, u64_at};
+use crate::encoding::{checksum_mismatch, u32_at, u64_at};
 
 use super::record::{Entry, Position, Record, Vote};
 use super::state::LogState;
@@ -196,9 +197,9 @@ impl Record {
 
         let payload = self.payload();
         let start = out.len();
-        out.extend_from_slice(&(payload.len() as u32).to_le_bytes());
+        out.write_u32(payload.len() as u32);
         out.extend_from_slice(&[kind, detail, 0, 0]);
-        put_u64s(out, &[location.record, last_synced, term, node, index]);
+        out.write_u64s(&[location.record, last_synced, term, node, index]);
         let checksums = out.len();
         out.extend_from_slice(&[0; 8]);
         out.extend_from_slice(payload);
@@ -280,19 +281,19 @@ impl SegmentHeader {
 
         let mut out = Vec::with_capacity(SEGMENT_HEADER_BYTES);
         out.extend_from_slice(&MAGIC);
-        out.extend_from_slice(&VERSION.to_le_bytes());
-        out.extend_from_slice(&(SEGMENT_HEADER_BYTES as u32).to_le_bytes());
+        out.write_u32(VERSION);
+        out.write_u32(SEGMENT_HEADER_BYTES as u32);
         out.extend_from_slice(&self.id);
-        put_u64s(&mut out, &[self.number, self.first_record, self.bytes]);
-        out.extend_from_slice(&self.chain.to_le_bytes());
-        out.extend_from_slice(&flags.to_le_bytes());
-        put_u64s(&mut out, &vote.map_or([0; 2], |vote| [vote.term, vote.node]));
+        out.write_u64s(&[self.number, self.first_record, self.bytes]);
+        out.write_u32(self.chain);
+        out.write_u32(flags);
+        out.write_u64s(&vote.map_or([0; 2], |vote| [vote.term, vote.node]));
         for position in [last, purged, committed] {
-            put_u64s(&mut out, &position.as_ref().map_or([0; 3], position_to_words));
+            out.write_u64s(&position.as_ref().map_or([0; 3], position_to_words));
         }
 
         out.resize(SEGMENT_HEADER_BYTES - 4, 0);
-        out.extend_from_slice(&crc32c::crc32c(&out).to_le_bytes());
+        out.write_u32(crc32c::crc32c(&out));
         out.try_into().expect("the fields fill the header exactly")
     }
 

@@ -19,6 +19,8 @@
 use core::ops::Deref;
 use std::collections::VecDeque;
 
+use tollkeeper_engine::codec::ByteReader;
+
 use crate::error::DiskError;
 
 use super::layout::{
@@ -380,7 +382,7 @@ fn find_later_record(
     offsets
         .filter_map(|offset| {
             let bytes = &bytes[offset..];
-            let number = u64::from_le_bytes(*bytes[RECORD_NUMBER_OFFSET..].first_chunk()?);
+            let number = (&bytes[RECORD_NUMBER_OFFSET..]).read_u64()?;
             // This rules out most offsets without computing a checksum.
             if !numbers.contains(&number) {
                 return None;

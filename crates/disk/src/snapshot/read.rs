@@ -9,6 +9,7 @@ use bytes::Bytes;
 use tollkeeper_engine::billing::credits::Balance;
 use tollkeeper_engine::billing::totals::{Customer, SavedTotals};
 use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::codec::ByteReader;
 use tollkeeper_engine::reservation::{RECORDS_MAX, Reservation};
 use tollkeeper_engine::session::{IssuedPermit, SavedIdempotencyKeys, SavedSession};
 use tollkeeper_engine::shares::ShareRegistry;
@@ -18,10 +19,9 @@ use tollkeeper_engine::store::{Store, StoreEntry};
 use tollkeeper_engine::table::{Loader, Table};
 use tollkeeper_engine::time::{Nanos, Timestamp};
 
-use crate::encoding::ByteReader;
 use crate::layout::{
     COUNTER_KINDS, Damage, LimitName, Section, SectionEncoder, SectionKind, SnapshotHeader,
-    SnapshotOutline, read_outline,
+    SnapshotOutline, read_limit, read_outline,
 };
 
 const THREADS_MAX: usize = 8;
@@ -91,7 +91,7 @@ impl VerifiedSnapshot {
     pub fn limits(&self) -> Result<Vec<LimitName>, Damage> {
         let mut limits = Vec::new();
         self.read_each(SectionKind::Limits, BadRecord::Limits, |reader| {
-            limits.push(reader.limit()?);
+            limits.push(read_limit(reader)?);
             Some(())
         })?;
         Ok(limits)
@@ -111,8 +111,7 @@ impl VerifiedSnapshot {
 
         let mut charged_past_uses = BTreeMap::new();
         self.read_each(SectionKind::SessionRetroactive, BadRecord::SessionRetroactive, |reader| {
-            charged_past_uses
-                .insert(reader.u64(), Box::new(core::array::from_fn(|_| reader.u64())));
+            charged_past_uses.insert(reader.read_u64()?, Box::new(reader.read_u64s()?));
             Some(())
         })?;
 
@@ -205,13 +204,13 @@ impl VerifiedSnapshot {
         let current_id =
             |old: LimitId| limits.get(usize::from(old.0)).copied().unwrap_or(LimitId::INLINE);
         self.read_each(SectionKind::ShareHolders, BadRecord::ShareHolders, |reader| {
-            saved.registry = ShareRegistry::read(&mut || reader.try_u64())?;
+            saved.registry = ShareRegistry::read(&mut || reader.read_u64())?;
             saved.registry.renumber(current_id);
             Some(())
         })?;
         self.read_each(SectionKind::WallTimeSteps, BadRecord::WallTimeSteps, |reader| {
-            let at = Timestamp::from_nanos(reader.u64());
-            let size = Nanos::new(reader.u64());
+            let at = Timestamp::from_nanos(reader.read_u64()?);
+            let size = Nanos::new(reader.read_u64()?);
             saved.wall_time_steps.push(WallTimeStep { at, size });
             Some(())
         })?;
@@ -219,15 +218,15 @@ impl VerifiedSnapshot {
         self.load_reservations(saved, current_id)?;
         self.load_totals(&mut saved.totals)?;
         self.read_each(SectionKind::Balances, BadRecord::Balances, |reader| {
-            let (key, balance) = Balance::decode(&mut reader.0)?;
+            let (key, balance) = Balance::decode(reader)?;
             saved.credits.insert(key, balance);
             Some(())
         })?;
         self.read_each(SectionKind::GrantAges, BadRecord::Balances, |reader| {
-            saved.credits.decode_ages(&mut reader.0)
+            saved.credits.decode_ages(reader)
         })?;
         self.read_each(SectionKind::PartialRevocations, BadRecord::Balances, |reader| {
-            saved.credits.decode_revoked_parts(&mut reader.0)
+            saved.credits.decode_revoked_parts(reader)
         })?;
         self.load_idempotency_keys(&mut saved.idempotency_keys)?;
         self.load_redis_keys(&mut saved.store)
@@ -242,8 +241,8 @@ impl VerifiedSnapshot {
         for kind in [SectionKind::Reservations, SectionKind::HoldReservations] {
             self.read_each(kind, BadRecord::Reservations, |reader| {
                 let mut reservation = match kind {
-                    SectionKind::Reservations => Reservation::read(&mut || reader.try_u64())?,
-                    _ => Reservation::read_with_holds(&mut || reader.try_u64())?,
+                    SectionKind::Reservations => Reservation::read(&mut || reader.read_u64())?,
+                    _ => Reservation::read_with_holds(&mut || reader.read_u64())?,
                 };
                 reservation.renumber(&current_id);
                 records += reservation.records();
@@ -254,48 +253,46 @@ impl VerifiedSnapshot {
                 Some(())
             })?;
         }
-        self.read_each(SectionKind::Holds, BadRecord::Holds, |reader| {
-            saved.holds.decode(&mut reader.0)
-        })
+        self.read_each(SectionKind::Holds, BadRecord::Holds, |reader| saved.holds.decode(reader))
     }
 
     /// Loads the usage totals. Order matters: the head replaces all totals, and the gap records
     /// extend what is already loaded.
     fn load_totals(&self, totals: &mut SavedTotals) -> Result<(), Damage> {
         self.read_each(SectionKind::RetainedLimits, BadRecord::RetainedLimits, |reader| {
-            *totals = SavedTotals::decode_head(&mut reader.0)?;
+            *totals = SavedTotals::decode_head(reader)?;
             Some(())
         })?;
         self.read_each(SectionKind::Customers, BadRecord::Customers, |reader| {
-            let (key, customer) = Customer::decode(&mut reader.0)?;
+            let (key, customer) = Customer::decode(reader)?;
             totals.insert(key, customer);
             Some(())
         })?;
 
         self.read_each(SectionKind::LimitGaps, BadRecord::LimitGaps, |reader| {
-            totals.decode_extensions(&mut reader.0)
+            totals.decode_extensions(reader)
         })?;
         self.read_each(SectionKind::CustomerGaps, BadRecord::CustomerGaps, |reader| {
-            totals.decode_customer_extensions(&mut reader.0)
+            totals.decode_customer_extensions(reader)
         })?;
         self.read_each(SectionKind::MemberSyncStates, BadRecord::LimitGaps, |reader| {
-            totals.decode_sync_state(&mut reader.0)
+            totals.decode_sync_state(reader)
         })?;
         self.read_each(SectionKind::UnitOrigins, BadRecord::Customers, |reader| {
-            totals.decode_customer_origins(&mut reader.0)
+            totals.decode_customer_origins(reader)
         })
     }
 
     fn load_idempotency_keys(&self, ids: &mut SavedIdempotencyKeys) -> Result<(), Damage> {
         self.read_each(SectionKind::IdempotencyKeys, BadRecord::IdempotencyKeys, |reader| {
-            ids.decode(&mut reader.0)
+            ids.decode(reader)
         })?;
         self.read_each(
             SectionKind::IdempotencyWatermarks,
             BadRecord::IdempotencyWatermarks,
             |reader| {
-                let owner = reader.u64().try_into().ok()?;
-                ids.forgotten_through.insert(owner, Timestamp::from_nanos(reader.u64()));
+                let owner = reader.read_u64()?.try_into().ok()?;
+                ids.forgotten_through.insert(owner, Timestamp::from_nanos(reader.read_u64()?));
                 Some(())
             },
         )
@@ -303,7 +300,7 @@ impl VerifiedSnapshot {
 
     fn load_redis_keys(&self, store: &mut Store) -> Result<(), Damage> {
         self.read_each(SectionKind::RedisSerial, BadRecord::RedisSerial, |reader| {
-            let serial = reader.u64();
+            let serial = reader.read_u64()?;
             if serial > SERIAL_MAX {
                 return None;
             }
@@ -311,7 +308,7 @@ impl VerifiedSnapshot {
             Some(())
         })?;
         self.read_each(SectionKind::RedisKeys, BadRecord::RedisKeys, |reader| {
-            store.insert(StoreEntry::decode(&mut reader.0)?);
+            store.insert(StoreEntry::decode(reader)?);
             Some(())
         })
     }
@@ -372,7 +369,7 @@ impl VerifiedSnapshot {
         &self,
         kind: SectionKind,
         bad_record: BadRecord,
-        mut read: impl FnMut(&mut ByteReader<'_>) -> Option<()>,
+        mut read: impl FnMut(&mut &[u8]) -> Option<()>,
     ) -> Result<(), Damage> {
         for section in self.sections_of_kind(kind) {
             section.for_each_record(&self.bytes, |reader| read(reader).ok_or(bad_record))?;

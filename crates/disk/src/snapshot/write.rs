@@ -11,6 +11,7 @@ use std::time::Duration;
 use tollkeeper_engine::billing::credits::SavedCredits;
 use tollkeeper_engine::billing::holds::SavedHolds;
 use tollkeeper_engine::billing::totals::{SavedTotals, sorted};
+use tollkeeper_engine::codec::ByteWriter;
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::reservation::SavedReservations;
 use tollkeeper_engine::session::{SavedIdempotencyKeys, SavedSession};
@@ -21,7 +22,6 @@ use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
 use tollkeeper_platform::clock::SystemClock;
 
 use crate::chunks::LazyChunks;
-use crate::encoding::put_u64s;
 use crate::format::Format;
 use crate::instance::InstanceIdentity;
 use crate::layout::{
@@ -170,7 +170,7 @@ impl SectionWriter {
         let with_payers = sessions.iter().filter(|session| !session.payers.is_empty());
         self.put_each(SectionKind::SessionPayers, with_payers, pace, |out, session| {
             format = Format::Five;
-            put_u64s(out, &[session.id]);
+            out.write_u64(session.id);
             out.extend(session.payers.iter().flat_map(|payers| payers.0.to_le_bytes()));
         })?;
 
@@ -183,8 +183,8 @@ impl SectionWriter {
             pace,
             |out, (name, charged_past_uses)| {
                 format = Format::Seven;
-                put_u64s(out, &[name]);
-                put_u64s(out, charged_past_uses);
+                out.write_u64(name);
+                out.write_u64s(charged_past_uses);
             },
         )?;
         Ok(format)
@@ -203,7 +203,7 @@ impl SectionWriter {
             if reservation.has_weights() || reservation.has_payments() {
                 format = format.max(Format::Six);
             }
-            reservation.write(&mut |words| put_u64s(out, words));
+            reservation.write(&mut |words| out.write_u64s(words));
         })?;
         Ok(format)
     }
@@ -214,7 +214,7 @@ impl SectionWriter {
         let holding = saved.reservations.iter().filter(|reservation| reservation.has_holds());
         self.put_each(SectionKind::HoldReservations, holding, pace, |out, reservation| {
             format = Format::Seven;
-            reservation.write(&mut |words| put_u64s(out, words));
+            reservation.write(&mut |words| out.write_u64s(words));
         })?;
         self.put_each(SectionKind::Holds, saved.holds.iter(), pace, |out, (customer, holds)| {
             SavedHolds::encode(customer, holds, out);
@@ -230,7 +230,7 @@ impl SectionWriter {
         let mut format = Format::Three;
         self.put_each(SectionKind::ShareHolders, saved.registry.to_words(), pace, |out, words| {
             format = format.max(Format::Four);
-            put_u64s(out, &words);
+            out.write_u64s(&words);
         })?;
         self.put_each(
             SectionKind::WallTimeSteps,
@@ -238,7 +238,7 @@ impl SectionWriter {
             pace,
             |out, step| {
                 format = format.max(Format::Five);
-                put_u64s(out, &[step.at.as_nanos(), step.size.get()]);
+                out.write_u64s(&[step.at.as_nanos(), step.size.get()]);
             },
         )?;
         Ok(format)
@@ -283,7 +283,7 @@ impl SectionWriter {
         if serial > 0 {
             format = format.max(Format::Four);
             self.put_each(SectionKind::RedisSerial, [serial], pace, |out, serial| {
-                put_u64s(out, &[serial])
+                out.write_u64(serial)
             })?;
         }
         Ok(format)
@@ -382,7 +382,7 @@ impl SectionWriter {
             &ids.forgotten_through,
             pace,
             |out, (owner, at)| {
-                put_u64s(out, &[(*owner).into(), at.as_nanos()]);
+                out.write_u64s(&[(*owner).into(), at.as_nanos()]);
             },
         )?;
         Ok(if ids == SavedIdempotencyKeys::default() { Format::Three } else { Format::Six })

@@ -6,7 +6,7 @@
 use alloc::vec::Vec;
 
 use crate::billing::totals::{TotalsPosting, Window};
-use crate::fields::{put_u32s, read_bool, read_u32, read_u64};
+use crate::codec::{ByteReader, ByteWriter};
 
 /// The effect of an adjustment on one limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,30 +25,28 @@ pub struct LimitAdjustment {
 
 impl LimitAdjustment {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        for word in [self.key, self.used_delta.cast_unsigned(), self.remaining] {
-            out.extend(word.to_le_bytes());
-        }
+        out.write_u64s(&[self.key, self.used_delta.cast_unsigned(), self.remaining]);
 
         out.push(self.posting.is_some().into());
         if let Some(TotalsPosting { window, units, is_carried }) = self.posting {
-            put_u32s(&window.map_or([0; 2], |window| [window.opens_at, window.ends_at]), out);
-            out.extend(units.to_le_bytes());
+            out.write_u32s(&window.map_or([0; 2], |window| [window.opens_at, window.ends_at]));
+            out.write_i64(units);
             out.push(is_carried.into());
         }
     }
 
     pub(crate) fn decode(bytes: &mut &[u8]) -> Option<Self> {
-        let key = read_u64(bytes)?;
-        let used_delta = read_u64(bytes)?.cast_signed();
-        let remaining = read_u64(bytes)?;
+        let key = bytes.read_u64()?;
+        let used_delta = bytes.read_i64()?;
+        let remaining = bytes.read_u64()?;
 
         let mut posting = None;
-        if read_bool(bytes)? {
-            let window = Window { opens_at: read_u32(bytes)?, ends_at: read_u32(bytes)? };
+        if bytes.read_bool()? {
+            let window = Window { opens_at: bytes.read_u32()?, ends_at: bytes.read_u32()? };
             posting = Some(TotalsPosting {
                 window: (window.ends_at > 0).then_some(window),
-                units: read_u64(bytes)?.cast_signed(),
-                is_carried: read_bool(bytes)?,
+                units: bytes.read_i64()?,
+                is_carried: bytes.read_bool()?,
             });
         }
         Some(Self { key, used_delta, remaining, posting })

@@ -6,8 +6,9 @@
 
 use alloc::vec::Vec;
 
+use crate::codec::{ByteReader, ByteWriter};
+
 use super::PROJECTS_MAX;
-use super::framing::{put_name, read_array, read_name};
 
 /// The maximum length of a key name in an encoded call.
 pub const CALL_NAME_BYTES_MAX: usize = 1024;
@@ -149,24 +150,24 @@ impl<'a> Call<'a> {
         let count = self.numbers.iter().rposition(|number| *number != 0).map_or(0, |last| last + 1);
         out.extend([self.program as u8, self.project, count as u8]);
         for number in &self.numbers[..count] {
-            out.extend(number.to_le_bytes());
+            out.write_i64(*number);
         }
         for name in &self.names[..self.program.key_count()] {
-            put_name(out, name);
+            out.write_short_bytes(name);
         }
     }
 
     /// Consumes one call from the front of `bytes`. Returns `None` if it is malformed.
     pub fn decode(bytes: &mut &'a [u8]) -> Option<Self> {
-        let [program, project, count] = read_array(bytes)?;
+        let [program, project, count] = bytes.read_array()?;
         let program = *Program::ALL.get(usize::from(program))?;
 
         let mut call = Self { program, project, names: [&[]; 2], numbers: [0; 5] };
         for number in call.numbers.get_mut(..usize::from(count))? {
-            *number = i64::from_le_bytes(read_array(bytes)?);
+            *number = bytes.read_i64()?;
         }
         for name in &mut call.names[..program.key_count()] {
-            *name = read_name(bytes).filter(|name| name.len() <= CALL_NAME_BYTES_MAX)?;
+            *name = bytes.read_short_bytes().filter(|name| name.len() <= CALL_NAME_BYTES_MAX)?;
         }
         (usize::from(project) < PROJECTS_MAX).then_some(call)
     }

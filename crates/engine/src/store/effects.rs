@@ -13,9 +13,10 @@
 use alloc::vec::Vec;
 use core::ops::Range;
 
+use crate::codec::{ByteReader, ByteWriter};
+
 use super::DATABASES;
 use super::entry::{StoreEntry, Value, decode_header};
-use super::framing::{put_bytes, put_bytes_with, put_name, read_array, read_bytes, read_name};
 use super::items::{ITEMS_MAX, Items, RepeatedItem, count_packed, pack, unpack};
 
 const PUT: u8 = 1;
@@ -84,20 +85,16 @@ pub struct EffectsRecord<'a> {
 impl<'a> EffectsRecord<'a> {
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.reserve(RECORD_HEADER_BYTES + self.effects.len() + self.reply.len());
-        for number in [self.previous_serial, self.serial, self.valid_until as u64] {
-            out.extend(number.to_le_bytes());
-        }
-        put_bytes(out, self.effects);
+        out.write_u64s(&[self.previous_serial, self.serial, self.valid_until as u64]);
+        out.write_bytes(self.effects);
         out.extend_from_slice(self.reply);
     }
 
     /// Decodes a record without parsing its effects. Returns `None` if `bytes` is truncated.
     pub fn decode(mut bytes: &'a [u8]) -> Option<Self> {
-        let mut next = || read_array(&mut bytes).map(u64::from_le_bytes);
-        let previous_serial = next()?;
-        let serial = next()?;
-        let valid_until = next()? as i64;
-        let effects = read_bytes(&mut bytes)?;
+        let [previous_serial, serial] = bytes.read_u64s()?;
+        let valid_until = bytes.read_i64()?;
+        let effects = bytes.read_bytes()?;
         Some(Self { previous_serial, serial, valid_until, effects, reply: bytes })
     }
 
@@ -134,24 +131,24 @@ fn is_packed(bytes: &[u8]) -> bool {
 
 impl<'a> StoreEffect<'a> {
     pub(super) fn decode(bytes: &mut &'a [u8]) -> Option<Self> {
-        let [code] = read_array(bytes)?;
+        let [code] = bytes.read_array()?;
         match code {
             PUT => {
                 let (database, name, value) = decode_header(bytes)?;
-                Some(Self::Put { database, name, value, packed: read_bytes(bytes)? })
+                Some(Self::Put { database, name, value, packed: bytes.read_bytes()? })
             }
             SPLICE => {
                 let (database, name, value) = decode_header(bytes)?;
-                Some(Self::Splice { database, name, value, splices: read_bytes(bytes)? })
+                Some(Self::Splice { database, name, value, splices: bytes.read_bytes()? })
             }
             DELETE => {
-                let [database] = read_array(bytes)?;
-                let name = read_name(bytes)?;
+                let [database] = bytes.read_array()?;
+                let name = bytes.read_short_bytes()?;
                 (database <= DATABASES).then_some(Self::Delete { database, name })
             }
             CLEAR => {
-                let [database] = read_array(bytes)?;
-                let prefix = read_name(bytes)?;
+                let [database] = bytes.read_array()?;
+                let prefix = bytes.read_short_bytes()?;
                 let is_valid = database <= DATABASES || database == ALL_DATABASES;
                 is_valid.then_some(Self::Clear { database, prefix })
             }
@@ -166,7 +163,7 @@ pub fn encode_put(out: &mut Vec<u8>, entry: &StoreEntry, splices: Option<&[u8]>)
     if let Some(splices) = splices {
         out.push(SPLICE);
         entry.encode_header(out);
-        put_bytes(out, splices);
+        out.write_bytes(splices);
     } else {
         out.push(PUT);
         entry.encode(out);
@@ -175,12 +172,12 @@ pub fn encode_put(out: &mut Vec<u8>, entry: &StoreEntry, splices: Option<&[u8]>)
 
 pub fn encode_delete(out: &mut Vec<u8>, database: u8, name: &[u8]) {
     out.extend([DELETE, database]);
-    put_name(out, name);
+    out.write_short_bytes(name);
 }
 
 pub fn encode_clear(out: &mut Vec<u8>, database: u8, prefix: &[u8]) {
     out.extend([CLEAR, database]);
-    put_name(out, prefix);
+    out.write_short_bytes(prefix);
 }
 
 /// Appends one [`Items::splice_repeated`] operation to a list of splices.
@@ -189,9 +186,9 @@ pub fn encode_splice<'a>(
     range: Range<usize>,
     items: impl Iterator<Item = RepeatedItem<'a>>,
 ) {
-    out.extend((range.start as u64).to_le_bytes());
-    out.extend((range.len() as u64).to_le_bytes());
-    put_bytes_with(out, |out| {
+    out.write_u64(range.start as u64);
+    out.write_u64(range.len() as u64);
+    out.write_bytes_with(|out| {
         for (item, times) in items {
             pack(out, item, times);
         }
@@ -216,8 +213,8 @@ pub fn shorten_removals(splices: &mut Vec<u8>, from: usize, indexes: &[usize]) {
     }
 
     splices.truncate(from);
-    splices.extend([first as u64, u64::MAX].map(u64::to_le_bytes).as_flattened());
-    put_bytes(splices, &bitmap);
+    splices.write_u64s(&[first as u64, u64::MAX]);
+    splices.write_bytes(&bitmap);
 }
 
 /// Groups ascending indexes into contiguous ranges, last first. For example, 1, 2, 3 and 7 give
@@ -228,10 +225,10 @@ pub fn ranges_backwards(indexes: &[usize]) -> impl Iterator<Item = Range<usize>>
 
 /// Consumes one splice, and returns the range to replace and the packed replacement.
 fn read_splice<'a>(bytes: &mut &'a [u8]) -> Option<(Range<usize>, &'a [u8])> {
-    let mut next = || read_array(bytes).map(|number| u64::from_le_bytes(number) as usize);
+    let mut next = || bytes.read_u64().map(|number| number as usize);
     let start = next()?;
     let count = next()?;
-    Some((start..start.saturating_add(count), read_bytes(bytes)?))
+    Some((start..start.saturating_add(count), bytes.read_bytes()?))
 }
 
 /// Applies encoded splices to `items`, in order.

@@ -6,10 +6,10 @@ use alloc::boxed::Box;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use crate::codec::{ByteReader, ByteWriter};
 use crate::time::{Nanos, Timestamp};
 
 use super::call::{ClearId, KeyLabel};
-use super::framing::{put_name, read_array, read_bytes, read_name};
 use super::items::{Items, RUN_BYTES_MAX, unpack};
 use super::legacy::format_3::{self, LegacyValue};
 use super::{DATABASES, NEVER, PROJECTS_MAX, millis};
@@ -175,7 +175,7 @@ impl StoreEntry {
 
     pub fn label(&self) -> KeyLabel {
         let mut numbers = self.parts().label;
-        let mut next = || read_array(&mut numbers).map(u64::from_le_bytes);
+        let mut next = || numbers.read_u64();
         KeyLabel { project: self.project(), quota: next(), used: next() }
     }
 
@@ -299,7 +299,7 @@ impl StoreEntry {
         };
 
         self.encode_header(out);
-        out.extend((items.map_or(packed.len(), Items::size) as u32).to_le_bytes());
+        out.write_u32(items.map_or(packed.len(), Items::size) as u32);
         out.extend_from_slice(packed);
         if let Some(items) = items {
             items.pack_all(out);
@@ -311,8 +311,8 @@ impl StoreEntry {
         let HeadParts { label, name, .. } = self.parts();
         out.extend_from_slice(&self.head()[..4]);
         out.extend_from_slice(label);
-        put_name(out, name);
-        out.extend(self.expires_at.to_le_bytes());
+        out.write_short_bytes(name);
+        out.write_i64(self.expires_at);
     }
 
     /// Consumes one entry from the front of `bytes`. Returns `None` if it is malformed.
@@ -323,7 +323,7 @@ impl StoreEntry {
         }
 
         let (database, name, value) = decode_header(bytes)?;
-        let items = Items::from_packed(read_bytes(bytes)?)?;
+        let items = Items::from_packed(bytes.read_bytes()?)?;
         Some(Self::new(database, name, Value { items, ..value }, &mut Vec::new()))
     }
 }
@@ -331,13 +331,13 @@ impl StoreEntry {
 /// Decodes the output of [`StoreEntry::encode_header`] into the database, the name and a value
 /// without items.
 pub(super) fn decode_header<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8], Value)> {
-    let [kind, project, database, length] = read_array(bytes)?;
+    let [kind, project, database, length] = bytes.read_array()?;
     let mut numbers = bytes.split_off(..usize::from(length))?;
-    let mut next = || read_array(&mut numbers).map(u64::from_le_bytes);
+    let mut next = || numbers.read_u64();
     let kind = ValueKind::from_number(kind)?;
     let label = KeyLabel { project, quota: next(), used: next() };
-    let name = read_name(bytes)?;
-    let expires_at = i64::from_le_bytes(read_array(bytes)?);
+    let name = bytes.read_short_bytes()?;
+    let expires_at = bytes.read_i64()?;
 
     let is_valid =
         numbers.is_empty() && usize::from(project) < PROJECTS_MAX && database <= DATABASES;
@@ -356,9 +356,9 @@ fn begin_head(head: &mut Vec<u8>, kind: u8, database: u8, label: KeyLabel, name:
     head.clear();
     // The casts are lossless: a label has at most 16 bytes, and `NAME_BYTES_MAX` fits in a `u16`.
     head.extend([kind, label.project, database, 8 * numbers.clone().count() as u8]);
-    head.extend((name.len() as u16).to_le_bytes());
+    head.write_u16(name.len() as u16);
     for number in numbers {
-        head.extend(number.to_le_bytes());
+        head.write_u64(number);
     }
     head.extend_from_slice(name);
 }

@@ -12,7 +12,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Range;
 
-use super::framing::read_array;
+use crate::codec::{ByteReader, ByteWriter};
 
 /// A larger run is split, unless it has only one item.
 pub(super) const RUN_BYTES_MAX: usize = 512;
@@ -71,7 +71,7 @@ pub(super) fn pack(out: &mut Vec<u8>, item: &[u8], times: usize) {
         Ok(length) if length < REPEAT_TAG => out.push(length),
         _ => {
             out.push(LONG_ITEM_TAG);
-            out.extend((item.len() as u32).to_le_bytes());
+            out.write_u32(item.len() as u32);
         }
     }
     out.extend_from_slice(item);
@@ -80,9 +80,9 @@ pub(super) fn pack(out: &mut Vec<u8>, item: &[u8], times: usize) {
 /// Consumes one packed item from the front of `bytes`.
 pub(super) fn unpack<'a>(bytes: &mut &'a [u8]) -> Option<RepeatedItem<'a>> {
     let (length, times) = match *bytes.split_off_first()? {
-        LONG_ITEM_TAG => (u32::from_le_bytes(read_array(bytes)?) as usize, 1),
+        LONG_ITEM_TAG => (bytes.read_u32()? as usize, 1),
         REPEAT_TAG => {
-            let [a, b, c, d, e, f, length] = read_array(bytes)?;
+            let [a, b, c, d, e, f, length] = bytes.read_array()?;
             let times = u64::from_le_bytes([a, b, c, d, e, f, 0, 0]) as usize;
             if times <= 1 || usize::from(length) > REPEATED_BYTES_MAX {
                 return None;

@@ -4,7 +4,6 @@
 //!
 //! | module | contents |
 //! | --- | --- |
-//! | `framing` | length-prefixed byte strings |
 //! | `items` | the sequence of byte strings that represents every value |
 //! | `entry` | a key with its value |
 //! | `effects` | the encoding of writes for the log |
@@ -20,8 +19,6 @@
 //!
 //! A *project* is the label under which operators see a key, such as the limiter library that wrote
 //! it. Expiry times are milliseconds of cluster time.
-
-pub mod framing;
 
 mod call;
 

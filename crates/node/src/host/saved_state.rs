@@ -8,9 +8,9 @@
 //! or kind of change. The history is therefore stored as a change that has no effect in any
 //! release: the removal of a principal whose name is `HISTORY_PREFIX` followed by the history.
 
-use bytes::{Buf, BufMut};
 use tollkeeper_disk::{Format, decode_change, put_framed_change};
 use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::codec::{ByteReader, ByteWriter};
 use tollkeeper_engine::numbering::LimitIdEpoch;
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_policy::maxima::LIMITS_MAX;
@@ -18,7 +18,7 @@ use tollkeeper_policy::{IdAssignment, IdRegistry, LimitIdRecord, OperatorChange}
 use tollkeeper_service::PolicyHistory;
 
 use crate::policy_history;
-use crate::policy_sources::{PolicySources, put_text, read_text};
+use crate::policy_sources::{PolicySources, read_text};
 
 use super::error::HostError;
 
@@ -58,8 +58,8 @@ impl Iterator for SavedChanges<'_> {
             return (format > Format::LATEST.number()).then_some(Err(HostError::UnsupportedFormat));
         }
 
-        let length = self.0.try_get_u32_le().ok()? as usize;
-        let Some(change) = self.0.split_off(..length) else {
+        let length = self.0.read_u32()? as usize;
+        let Some(change) = self.0.read_slice(length) else {
             return Some(Err(HostError::IncompleteSavedChange));
         };
         Some(decode_change(change).map_err(HostError::MalformedChange))
@@ -69,7 +69,7 @@ impl Iterator for SavedChanges<'_> {
 impl<'a> SavedState<'a> {
     /// Returns `None` if the snapshot has no policy.
     pub(crate) fn decode(mut bytes: &'a [u8]) -> Result<Option<Self>, HostError> {
-        if bytes.try_get_u8().map_err(|_| HostError::IncompleteSavedPolicy)? != HAS_POLICY {
+        if bytes.read_u8().ok_or(HostError::IncompleteSavedPolicy)? != HAS_POLICY {
             return Ok(None);
         }
         let sources = PolicySources::decode(&mut bytes).ok_or(HostError::IncompleteSavedPolicy)?;
@@ -109,36 +109,36 @@ pub(crate) fn decode_history(change: &OperatorChange) -> Option<Result<PolicyHis
 
 fn put_ids(out: &mut Vec<u8>, id_registry: &IdRegistry) {
     let all = id_registry.assignments();
-    out.put_u32_le(all.len() as u32);
+    out.write_u32(all.len() as u32);
     for assignment in all {
         match assignment {
             IdAssignment::Epoch(limit_id_epoch) => {
-                out.put_u8(EPOCH);
-                out.put_u32_le(limit_id_epoch.0);
+                out.push(EPOCH);
+                out.write_u32(limit_id_epoch.0);
             }
             IdAssignment::Limit(names, number) => {
                 let has_epochs = number != LimitIdRecord::new(number.id, number.kind);
-                out.put_u8(if has_epochs { LIMIT_WITH_EPOCHS } else { LIMIT });
+                out.push(if has_epochs { LIMIT_WITH_EPOCHS } else { LIMIT });
                 for name in &names {
-                    put_text(out, name);
+                    out.write_bytes(name.as_bytes());
                 }
-                out.put_u8(number.kind as u8);
-                out.put_u32_le(number.id.0.into());
+                out.push(number.kind as u8);
+                out.write_u32(number.id.0.into());
                 if has_epochs {
-                    out.put_u32_le(number.reused_in.0);
-                    out.put_u32_le(number.last_seen_in.0);
+                    out.write_u32(number.reused_in.0);
+                    out.write_u32(number.last_seen_in.0);
                 }
             }
             IdAssignment::Api(name, number) => {
-                out.put_u8(API);
-                put_text(out, &name);
-                out.put_u32_le(number.into());
+                out.push(API);
+                out.write_bytes(name.as_bytes());
+                out.write_u32(number.into());
             }
             IdAssignment::Handle(api, class, number) => {
-                out.put_u8(if class.is_some() { CLASS_HANDLE } else { API_HANDLE });
-                put_text(out, &api);
-                put_text(out, class.as_deref().unwrap_or_default());
-                out.put_u32_le(number);
+                out.push(if class.is_some() { CLASS_HANDLE } else { API_HANDLE });
+                out.write_bytes(api.as_bytes());
+                out.write_bytes(class.as_deref().unwrap_or_default().as_bytes());
+                out.write_u32(number);
             }
         }
     }
@@ -146,35 +146,35 @@ fn put_ids(out: &mut Vec<u8>, id_registry: &IdRegistry) {
 
 /// Reads an id, which must be in `1..=max`.
 fn read_id(bytes: &mut &[u8], max: usize) -> Option<u32> {
-    let number = bytes.try_get_u32_le().ok()?;
+    let number = bytes.read_u32()?;
     (1..=max).contains(&(number as usize)).then_some(number)
 }
 
 fn read_ids(bytes: &mut &[u8]) -> Option<IdRegistry> {
-    let count = bytes.try_get_u32_le().ok()?;
+    let count = bytes.read_u32()?;
     let mut all = Vec::new();
     for _ in 0..count {
         let name = |bytes: &mut &[u8]| read_text(bytes).map(String::into_boxed_str);
-        let assignment = match bytes.try_get_u8().ok()? {
+        let assignment = match bytes.read_u8()? {
             tag @ (LIMIT | LIMIT_WITH_EPOCHS) => {
                 let names = [name(bytes)?, name(bytes)?, name(bytes)?];
-                let kind = Kind::from_code(bytes.try_get_u8().ok()?)?;
+                let kind = Kind::from_code(bytes.read_u8()?)?;
                 let id = LimitId(read_id(bytes, LIMITS_MAX)?.try_into().ok()?);
                 let mut number = LimitIdRecord::new(id, kind);
                 if tag == LIMIT_WITH_EPOCHS {
-                    number.reused_in = LimitIdEpoch(bytes.try_get_u32_le().ok()?);
-                    number.last_seen_in = LimitIdEpoch(bytes.try_get_u32_le().ok()?);
+                    number.reused_in = LimitIdEpoch(bytes.read_u32()?);
+                    number.last_seen_in = LimitIdEpoch(bytes.read_u32()?);
                 }
                 IdAssignment::Limit(names, number)
             }
-            API => IdAssignment::Api(name(bytes)?, bytes.try_get_u32_le().ok()?.try_into().ok()?),
+            API => IdAssignment::Api(name(bytes)?, bytes.read_u32()?.try_into().ok()?),
             tag @ (CLASS_HANDLE | API_HANDLE) => {
                 let api = name(bytes)?;
                 let class = name(bytes)?;
                 let class = (tag == CLASS_HANDLE).then_some(class);
                 IdAssignment::Handle(api, class, read_id(bytes, usize::MAX)?)
             }
-            EPOCH => IdAssignment::Epoch(LimitIdEpoch(bytes.try_get_u32_le().ok()?)),
+            EPOCH => IdAssignment::Epoch(LimitIdEpoch(bytes.read_u32()?)),
             _ => return None,
         };
         all.push(assignment);

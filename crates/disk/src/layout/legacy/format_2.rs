@@ -3,9 +3,9 @@
 //! Their sessions lack an owner, and their session permits lack an expiry and a reference count.
 //! All other records have the current layout.
 
+use tollkeeper_engine::codec::ByteWriter;
 use tollkeeper_engine::session::{NEVER, NO_OWNER};
 
-use crate::encoding::put_u64s;
 use crate::layout::{SESSION_BYTES, SESSION_PERMIT_BYTES, SectionKind};
 
 /// Returns the default values of the missing fields.
@@ -35,7 +35,7 @@ pub(in crate::layout) fn widen(kind: SectionKind, records: u32, payload: &[u8]) 
     let mut wide = Vec::new();
     for record in payload.chunks_exact(record_bytes) {
         wide.extend_from_slice(record);
-        put_u64s(&mut wide, missing_words(kind));
+        wide.write_u64s(missing_words(kind));
     }
     Some(wide)
 }

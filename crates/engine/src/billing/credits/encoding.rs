@@ -7,12 +7,9 @@
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
-use crate::billing::totals::encoding::{put_bytes, read_bytes, read_window};
+use crate::billing::totals::encoding::{read_name, read_window};
 use crate::billing::totals::{SeriesId, Total};
-use crate::fields::{
-    NONE, put_key, put_u32s, put_u64s, read_array, read_bool, read_key, read_list,
-    read_optional_u32, read_u32, read_u64,
-};
+use crate::codec::{ByteReader, ByteWriter, NONE};
 use crate::key::Key;
 use crate::quota::UNITS_MAX;
 
@@ -31,35 +28,35 @@ const TAG_GRANT_WITH_DEBT: u8 = 6;
 impl CreditChange {
     /// Appends the change, which must have passed [`CreditChange::validate`].
     pub fn encode(&self, out: &mut Vec<u8>) {
-        put_u64s(&[self.series().0], out);
+        out.write_u64(self.series().0);
         match self {
             Self::Grant(grant) => {
                 out.push(if grant.debt > 0 { TAG_GRANT_WITH_DEBT } else { TAG_GRANT });
-                put_key(grant.key, out);
-                put_bytes(&grant.name, out);
-                put_bytes(grant.id.as_bytes(), out);
-                put_u64s(&[grant.amount, grant.used], out);
-                put_u32s(&[grant.expires_at.unwrap_or(NONE)], out);
-                put_bytes(grant.reason.as_bytes(), out);
+                out.write_key(grant.key);
+                out.write_short_bytes(&grant.name);
+                out.write_short_bytes(grant.id.as_bytes());
+                out.write_u64s(&[grant.amount, grant.used]);
+                out.write_u32(grant.expires_at.unwrap_or(NONE));
+                out.write_short_bytes(grant.reason.as_bytes());
                 if grant.debt > 0 {
-                    put_u64s(&[grant.debt], out);
+                    out.write_u64(grant.debt);
                 }
             }
             Self::Revoke(_, id) => {
                 out.push(TAG_REVOKE);
-                put_bytes(id.as_bytes(), out);
+                out.write_short_bytes(id.as_bytes());
             }
             Self::RevokePart { id, refunded, .. } => {
                 out.push(TAG_REVOKE_PART);
-                put_bytes(id.as_bytes(), out);
-                put_u64s(&[*refunded], out);
+                out.write_short_bytes(id.as_bytes());
+                out.write_u64(*refunded);
             }
             Self::DeleteBalances(_) => out.push(TAG_DELETE_BALANCES),
             Self::DeleteSomeBalances(_, keys) => {
                 out.push(TAG_DELETE_SOME_BALANCES);
-                put_u32s(&[keys.len() as u32], out);
+                out.write_u32(keys.len() as u32);
                 for key in keys {
-                    put_key(*key, out);
+                    out.write_key(*key);
                 }
             }
         }
@@ -67,29 +64,29 @@ impl CreditChange {
 
     /// Decodes a change, and rejects it unless it passes [`CreditChange::validate`].
     pub fn decode(bytes: &mut &[u8]) -> Option<Self> {
-        let series = SeriesId(read_u64(bytes)?);
-        let change = match read_array(bytes)? {
+        let series = SeriesId(bytes.read_u64()?);
+        let change = match bytes.read_array()? {
             [tag @ (TAG_GRANT | TAG_GRANT_WITH_DEBT)] => Self::Grant(NewGrant {
                 series,
-                key: read_key(bytes)?,
-                name: read_bytes(bytes)?.into(),
+                key: bytes.read_key()?,
+                name: read_name(bytes)?.into(),
                 id: read_text(bytes)?,
-                amount: read_u64(bytes)?,
-                used: read_u64(bytes)?,
-                expires_at: read_optional_u32(bytes)?,
+                amount: bytes.read_u64()?,
+                used: bytes.read_u64()?,
+                expires_at: bytes.read_optional_u32()?,
                 reason: read_text(bytes)?,
                 debt: match tag {
                     TAG_GRANT => 0,
-                    _ => read_u64(bytes).filter(|debt| *debt > 0)?,
+                    _ => bytes.read_u64().filter(|debt| *debt > 0)?,
                 },
             }),
             [TAG_REVOKE] => Self::Revoke(series, read_text(bytes)?),
             [TAG_REVOKE_PART] => {
-                Self::RevokePart { series, id: read_text(bytes)?, refunded: read_u64(bytes)? }
+                Self::RevokePart { series, id: read_text(bytes)?, refunded: bytes.read_u64()? }
             }
             [TAG_DELETE_BALANCES] => Self::DeleteBalances(series),
             [TAG_DELETE_SOME_BALANCES] => {
-                Self::DeleteSomeBalances(series, read_list(bytes, read_key)?)
+                Self::DeleteSomeBalances(series, bytes.read_list(ByteReader::read_key)?)
             }
             _ => return None,
         };
@@ -101,46 +98,46 @@ impl Balance {
     /// Appends the balance's snapshot record. Ages and partial revocations have separate records.
     pub fn encode(&self, key: Key, out: &mut Vec<u8>) {
         let Breakdown { used, expired, revoked, .. } = self.pruned;
-        put_key(key, out);
-        put_u64s(&[self.series.0, self.debt, used, expired, revoked], out);
-        put_u32s(&[self.next_number, self.pruned_at], out);
+        out.write_key(key);
+        out.write_u64s(&[self.series.0, self.debt, used, expired, revoked]);
+        out.write_u32s(&[self.next_number, self.pruned_at]);
         out.push(self.is_low.into());
-        put_bytes(&self.name, out);
+        out.write_short_bytes(&self.name);
 
-        put_u32s(&[self.grants.len() as u32], out);
+        out.write_u32(self.grants.len() as u32);
         for grant in &self.grants {
             put_grant(grant, out);
         }
 
-        put_u32s(&[self.draws.len() as u32], out);
+        out.write_u32(self.draws.len() as u32);
         for draw in &self.draws {
-            put_u32s(&[draw.grant], out);
-            put_u64s(&[draw.units], out);
+            out.write_u32(draw.grant);
+            out.write_u64(draw.units);
         }
 
-        put_u32s(&[self.paid.len() as u32], out);
+        out.write_u32(self.paid.len() as u32);
         for Total { window, units } in &self.paid {
-            put_u32s(&[window.opens_at, window.ends_at], out);
-            put_u64s(&[units.cast_unsigned()], out);
+            out.write_u32s(&[window.opens_at, window.ends_at]);
+            out.write_i64(*units);
         }
     }
 
     /// Decodes a balance and its key, and rejects the balance if its grants and draws disagree.
     pub fn decode(bytes: &mut &[u8]) -> Option<(Key, Self)> {
-        let key = read_key(bytes)?;
+        let key = bytes.read_key()?;
         let mut balance = Self {
-            series: SeriesId(read_u64(bytes)?),
-            debt: read_u64(bytes)?,
+            series: SeriesId(bytes.read_u64()?),
+            debt: bytes.read_u64()?,
             pruned: read_pruned(bytes)?,
-            next_number: read_u32(bytes).filter(|number| *number <= u32::MAX / 2)?,
-            pruned_at: read_u32(bytes)?,
-            is_low: read_bool(bytes)?,
-            name: read_bytes(bytes)?.into(),
-            grants: read_list(bytes, read_grant)?,
-            draws: read_list(bytes, |bytes| {
-                Some(Draw { grant: read_u32(bytes)?, units: read_u64(bytes)? })
+            next_number: bytes.read_u32().filter(|number| *number <= u32::MAX / 2)?,
+            pruned_at: bytes.read_u32()?,
+            is_low: bytes.read_bool()?,
+            name: read_name(bytes)?.into(),
+            grants: bytes.read_list(read_grant)?,
+            draws: bytes.read_list(|bytes| {
+                Some(Draw { grant: bytes.read_u32()?, units: bytes.read_u64()? })
             })?,
-            paid: read_list(bytes, read_paid).filter(|paid| paid.len() <= WINDOWS_MAX)?,
+            paid: bytes.read_list(read_paid).filter(|paid| paid.len() <= WINDOWS_MAX)?,
             review_at: None,
             index: GrantIndex::default(),
         };
@@ -163,18 +160,18 @@ impl Balance {
     /// Encodes the balance's *ages*: when its next review is due, and when each grant was
     /// exhausted.
     pub fn encode_ages(&self, key: Key, out: &mut Vec<u8>) {
-        put_key(key, out);
-        put_u32s(&[self.review_at.unwrap_or(NONE)], out);
+        out.write_key(key);
+        out.write_u32(self.review_at.unwrap_or(NONE));
         for grant in &self.grants {
-            put_u32s(&[grant.exhausted_at.unwrap_or(NONE)], out);
+            out.write_u32(grant.exhausted_at.unwrap_or(NONE));
         }
     }
 
     /// Decodes the output of [`Self::encode_ages`], after the key.
     pub(super) fn decode_ages(&mut self, bytes: &mut &[u8]) -> Option<()> {
-        self.review_at = read_optional_u32(bytes)?;
+        self.review_at = bytes.read_optional_u32()?;
         for grant in &mut self.grants {
-            grant.exhausted_at = read_optional_u32(bytes)?;
+            grant.exhausted_at = bytes.read_optional_u32()?;
         }
         self.reindex();
         Some(())
@@ -186,16 +183,16 @@ impl Balance {
     }
 
     pub fn encode_revoked_parts(&self, key: Key, out: &mut Vec<u8>) {
-        put_key(key, out);
+        out.write_key(key);
         for grant in &self.grants {
-            put_u64s(&[grant.refunded], out);
+            out.write_u64(grant.refunded);
         }
     }
 
     /// Decodes the output of [`Self::encode_revoked_parts`], after the key.
     pub(super) fn decode_revoked_parts(&mut self, bytes: &mut &[u8]) -> Option<()> {
         for grant in &mut self.grants {
-            grant.refunded = read_u64(bytes).filter(|units| *units <= UNITS_MAX)?;
+            grant.refunded = bytes.read_u64().filter(|units| *units <= UNITS_MAX)?;
         }
         self.reindex();
         Some(())
@@ -203,40 +200,40 @@ impl Balance {
 }
 
 fn put_grant(grant: &Grant, out: &mut Vec<u8>) {
-    put_bytes(grant.id.as_bytes(), out);
-    put_bytes(grant.reason.as_bytes(), out);
-    put_u64s(&[grant.amount, grant.used], out);
-    put_u32s(&[grant.number, grant.granted_at], out);
-    put_u32s(&[grant.expires_at.unwrap_or(NONE), grant.revoked_at.unwrap_or(NONE)], out);
+    out.write_short_bytes(grant.id.as_bytes());
+    out.write_short_bytes(grant.reason.as_bytes());
+    out.write_u64s(&[grant.amount, grant.used]);
+    out.write_u32s(&[grant.number, grant.granted_at]);
+    out.write_u32s(&[grant.expires_at.unwrap_or(NONE), grant.revoked_at.unwrap_or(NONE)]);
 }
 
 fn read_grant(bytes: &mut &[u8]) -> Option<Grant> {
     Some(Grant {
         id: read_text(bytes)?,
         reason: read_text(bytes)?,
-        amount: read_u64(bytes).filter(|amount| *amount <= UNITS_MAX)?,
-        used: read_u64(bytes)?,
-        number: read_u32(bytes)?,
-        granted_at: read_u32(bytes)?,
-        expires_at: read_optional_u32(bytes)?,
-        revoked_at: read_optional_u32(bytes)?,
+        amount: bytes.read_u64().filter(|amount| *amount <= UNITS_MAX)?,
+        used: bytes.read_u64()?,
+        number: bytes.read_u32()?,
+        granted_at: bytes.read_u32()?,
+        expires_at: bytes.read_optional_u32()?,
+        revoked_at: bytes.read_optional_u32()?,
         exhausted_at: None,
         refunded: 0,
     })
 }
 
 fn read_pruned(bytes: &mut &[u8]) -> Option<Breakdown> {
-    let used = read_u64(bytes)?;
-    let expired = read_u64(bytes)?;
-    let revoked = read_u64(bytes)?;
+    let used = bytes.read_u64()?;
+    let expired = bytes.read_u64()?;
+    let revoked = bytes.read_u64()?;
     let granted = used.saturating_add(expired).saturating_add(revoked);
     Some(Breakdown { granted, used, expired, revoked, balance: 0 })
 }
 
 fn read_paid(bytes: &mut &[u8]) -> Option<Total> {
-    Some(Total { window: read_window(bytes)?, units: read_u64(bytes)?.cast_signed() })
+    Some(Total { window: read_window(bytes)?, units: bytes.read_i64()? })
 }
 
 fn read_text(bytes: &mut &[u8]) -> Option<Box<str>> {
-    str::from_utf8(read_bytes(bytes)?).ok().map(Box::from)
+    str::from_utf8(read_name(bytes)?).ok().map(Box::from)
 }

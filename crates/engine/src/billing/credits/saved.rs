@@ -5,7 +5,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::billing::totals::{SeriesId, page_of};
-use crate::fields::read_key;
+use crate::codec::ByteReader;
 use crate::key::Key;
 use crate::sip::Sip;
 
@@ -53,13 +53,13 @@ impl SavedCredits {
     /// Decodes a record written by [`Balance::encode_ages`]: when the balance's next review is due,
     /// and when each grant was exhausted. The balance must already have been inserted.
     pub fn decode_ages(&mut self, bytes: &mut &[u8]) -> Option<()> {
-        self.get_mut(read_key(bytes)?)?.decode_ages(bytes)
+        self.get_mut(bytes.read_key()?)?.decode_ages(bytes)
     }
 
     /// Decodes a record written by [`Balance::encode_revoked_parts`]: the amount that partial
     /// revocations have named for each grant. The balance must already have been inserted.
     pub fn decode_revoked_parts(&mut self, bytes: &mut &[u8]) -> Option<()> {
-        self.get_mut(read_key(bytes)?)?.decode_revoked_parts(bytes)
+        self.get_mut(bytes.read_key()?)?.decode_revoked_parts(bytes)
     }
 
     fn get_mut(&mut self, key: Key) -> Option<&mut Balance> {

@@ -23,7 +23,7 @@ use alloc::vec::Vec;
 use smallvec::SmallVec;
 
 use crate::billing::totals::SeriesId;
-use crate::fields::read_u64;
+use crate::codec::{ByteReader, ByteWriter};
 use crate::key::Key;
 use crate::sip::Sip;
 use crate::sync::{Mutex, MutexGuard, PoisonError};
@@ -203,14 +203,14 @@ impl SavedHolds {
 
     /// Appends one customer's snapshot record.
     pub fn encode(customer: &CustomerId, holds: &CustomerHolds, out: &mut Vec<u8>) {
-        out.extend(customer.0.to_le_bytes());
+        out.write_u64(customer.0);
         holds.encode(out);
     }
 
     /// Consumes one record from `bytes`, and adds its customer. Returns `None` if the record is
     /// invalid.
     pub fn decode(&mut self, bytes: &mut &[u8]) -> Option<()> {
-        let customer = CustomerId(read_u64(bytes)?);
+        let customer = CustomerId(bytes.read_u64()?);
         let holds = CustomerHolds::decode(bytes)?;
         let page = self.pages.entry(customer.page()).or_default();
         page.get_or_insert_default().insert(customer, holds);

@@ -16,9 +16,7 @@ use smallvec::SmallVec;
 use crate::billing::totals::Window;
 use crate::chain::LINKS_MAX;
 use crate::charge::{Charge, LimitId};
-use crate::fields::{
-    put_key, put_u32s, put_u64s, read_array, read_key, read_list, read_u32, read_u64,
-};
+use crate::codec::{ByteReader, ByteWriter};
 use crate::key::Key;
 use crate::kinds::Calendar;
 use crate::quota::{Quota, UNITS_MAX};
@@ -187,26 +185,26 @@ impl CustomerHolds {
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        put_u32s(&[self.sums.len() as u32], out);
+        out.write_u32(self.sums.len() as u32);
         for HoldSum { terms, holds, .. } in &self.sums {
-            put_u32s(&[terms.reserved_at, terms.last_expiry, terms.links.len() as u32], out);
+            out.write_u32s(&[terms.reserved_at, terms.last_expiry, terms.links.len() as u32]);
             for link in &terms.links {
                 // `code` is the quota's kind, and `words` are its parameters.
                 let (code, words) = link.quota.to_words();
-                put_key(link.key, out);
+                out.write_key(link.key);
                 out.push(code);
-                put_u64s(&words, out);
+                out.write_u64s(&words);
             }
 
-            put_u32s(&[holds.len() as u32], out);
+            out.write_u32(holds.len() as u32);
             for (hold_id, units) in holds {
-                put_u64s(&[*hold_id, *units], out);
+                out.write_u64s(&[*hold_id, *units]);
             }
         }
     }
 
     pub(super) fn decode(bytes: &mut &[u8]) -> Option<Self> {
-        let mut sums = read_list(bytes, read_sum).filter(|sums| !sums.is_empty())?;
+        let mut sums = bytes.read_list(read_sum).filter(|sums| !sums.is_empty())?;
         sums.shrink_to_fit();
         Some(Self { sums })
     }
@@ -214,20 +212,20 @@ impl CustomerHolds {
 
 fn read_sum(bytes: &mut &[u8]) -> Option<HoldSum> {
     let terms = HoldTerms {
-        reserved_at: read_u32(bytes)?,
-        last_expiry: read_u32(bytes)?,
-        links: ChainLinks::from_slice(&read_list(bytes, read_link)?),
+        reserved_at: bytes.read_u32()?,
+        last_expiry: bytes.read_u32()?,
+        links: ChainLinks::from_slice(&bytes.read_list(read_link)?),
     };
-    let holds = read_list(bytes, |bytes| {
-        Some((read_u64(bytes)?, read_u64(bytes).filter(|units| *units <= UNITS_MAX)?))
+    let holds = bytes.read_list(|bytes| {
+        Some((bytes.read_u64()?, bytes.read_u64().filter(|units| *units <= UNITS_MAX)?))
     })?;
     (!holds.is_empty()).then(|| HoldSum::new(terms, holds.into_iter().collect()))
 }
 
 fn read_link(bytes: &mut &[u8]) -> Option<Charge> {
-    let key = read_key(bytes)?;
-    let [code] = read_array(bytes)?;
-    let words = [read_u64(bytes)?, read_u64(bytes)?, read_u64(bytes)?];
+    let key = bytes.read_key()?;
+    let [code] = bytes.read_array()?;
+    let words = bytes.read_u64s()?;
     // Only a link's key and quota matter, so the cost and the limit id are placeholders.
     Some(Charge::new(key, Quota::from_words(code, words)?, 0, LimitId::INLINE))
 }

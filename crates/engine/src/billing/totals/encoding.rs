@@ -9,10 +9,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use crate::charge::LimitId;
-use crate::fields::{
-    NONE, put_key, put_u32s, put_u64s, read_array, read_bool, read_key, read_list,
-    read_optional_u32, read_u32, read_u64,
-};
+use crate::codec::{ByteReader, ByteWriter, NONE};
 use crate::key::Key;
 use crate::shares::ShareHolderId;
 use crate::time::Timestamp;
@@ -45,27 +42,27 @@ impl<'a> TotalsEvent<'a> {
         match *self {
             Self::Name { key, name_mask, name } => {
                 out.push(TAG_NAME);
-                put_key(key, out);
-                out.extend(name_mask.to_le_bytes());
-                put_bytes(name, out);
+                out.write_key(key);
+                out.write_u16(name_mask);
+                out.write_short_bytes(name);
             }
             Self::Mark(limit, span) => {
                 out.push(TAG_MARK);
-                out.extend(limit.0.to_le_bytes());
-                put_u32s(&[span.from, span.to], out);
+                out.write_u16(limit.0);
+                out.write_u32s(&[span.from, span.to]);
             }
             Self::Erase(key) => {
                 out.push(TAG_ERASE);
-                put_key(key, out);
+                out.write_key(key);
             }
             Self::Gap(GapScope { limit, total }, gap) => {
                 out.push(TAG_GAP);
-                out.extend(limit.0.to_le_bytes());
+                out.write_u16(limit.0);
                 put_gap(gap, out);
                 out.push(total.is_some().into());
                 if let Some((key, window)) = total {
-                    put_key(key, out);
-                    put_u32s(&[window.opens_at, window.ends_at], out);
+                    out.write_key(key);
+                    out.write_u32s(&[window.opens_at, window.ends_at]);
                 }
             }
             Self::Account => out.push(TAG_ACCOUNT),
@@ -75,51 +72,49 @@ impl<'a> TotalsEvent<'a> {
             }
             Self::LastResponse(node, LastResponse { at, flushed_until }) => {
                 out.push(TAG_LAST_RESPONSE);
-                out.extend(node.to_le_bytes());
-                put_u32s(&[at, flushed_until], out);
+                out.write_u64(node);
+                out.write_u32s(&[at, flushed_until]);
             }
             Self::Died(node, at) => {
                 out.push(TAG_DIED);
-                out.extend(node.to_le_bytes());
-                put_u32s(&[at], out);
+                out.write_u64(node);
+                out.write_u32(at);
             }
             Self::Disconnected(node, since) => {
                 out.push(TAG_DISCONNECTED);
-                out.extend(node.to_le_bytes());
-                put_u32s(&[since.unwrap_or(NONE)], out);
+                out.write_u64(node);
+                out.write_u32(since.unwrap_or(NONE));
             }
         }
     }
 
     pub fn decode(bytes: &mut &'a [u8]) -> Option<Self> {
-        Some(match read_array(bytes)? {
+        Some(match bytes.read_array()? {
             [TAG_NAME] => Self::Name {
-                key: read_key(bytes)?,
-                name_mask: u16::from_le_bytes(read_array(bytes)?),
-                name: read_bytes(bytes)?,
+                key: bytes.read_key()?,
+                name_mask: bytes.read_u16()?,
+                name: read_name(bytes)?,
             },
-            [TAG_MARK] => {
-                Self::Mark(LimitId(u16::from_le_bytes(read_array(bytes)?)), read_span(bytes)?)
-            }
-            [TAG_ERASE] => Self::Erase(read_key(bytes)?),
+            [TAG_MARK] => Self::Mark(LimitId(bytes.read_u16()?), read_span(bytes)?),
+            [TAG_ERASE] => Self::Erase(bytes.read_key()?),
             [TAG_GAP] => {
-                let limit = LimitId(u16::from_le_bytes(read_array(bytes)?));
+                let limit = LimitId(bytes.read_u16()?);
                 let gap = read_gap(bytes)?;
-                let total = if read_bool(bytes)? {
-                    Some((read_key(bytes)?, read_window(bytes)?))
+                let total = if bytes.read_bool()? {
+                    Some((bytes.read_key()?, read_window(bytes)?))
                 } else {
                     None
                 };
                 Self::Gap(GapScope { limit, total }, gap)
             }
             [TAG_ACCOUNT] => Self::Account,
-            [TAG_SYNC_STATE] => Self::SyncState(read_u64(bytes)?, MemberSyncState::decode(bytes)?),
-            [TAG_DISCONNECTED] => Self::Disconnected(read_u64(bytes)?, read_optional_u32(bytes)?),
+            [TAG_SYNC_STATE] => Self::SyncState(bytes.read_u64()?, MemberSyncState::decode(bytes)?),
+            [TAG_DISCONNECTED] => Self::Disconnected(bytes.read_u64()?, bytes.read_optional_u32()?),
             [TAG_LAST_RESPONSE] => Self::LastResponse(
-                read_u64(bytes)?,
-                LastResponse { at: read_u32(bytes)?, flushed_until: read_u32(bytes)? },
+                bytes.read_u64()?,
+                LastResponse { at: bytes.read_u32()?, flushed_until: bytes.read_u32()? },
             ),
-            [TAG_DIED] => Self::Died(read_u64(bytes)?, read_u32(bytes)?),
+            [TAG_DIED] => Self::Died(bytes.read_u64()?, bytes.read_u32()?),
             _ => return None,
         })
     }
@@ -128,16 +123,16 @@ impl<'a> TotalsEvent<'a> {
 impl SavedTotals {
     /// Encodes the time of the last command, the sweep position and the series, without extensions.
     pub fn encode_head(&self, out: &mut Vec<u8>) {
-        put_u32s(&[self.last_applied_second, self.next_page, self.series.len() as u32], out);
+        out.write_u32s(&[self.last_applied_second, self.next_page, self.series.len() as u32]);
         for (id, series) in &self.series {
             series.encode(*id, out);
         }
     }
 
     pub fn decode_head(bytes: &mut &[u8]) -> Option<Self> {
-        let last_applied_second = read_u32(bytes)?;
-        let next_page = read_u32(bytes).filter(|page| (*page as usize) < PAGES)?;
-        let series = (0..read_u32(bytes)?).map(|_| Series::decode(bytes));
+        let last_applied_second = bytes.read_u32()?;
+        let next_page = bytes.read_u32().filter(|page| (*page as usize) < PAGES)?;
+        let series = (0..bytes.read_u32()?).map(|_| Series::decode(bytes));
         Some(Self {
             series: series.collect::<Option<_>>()?,
             next_page,
@@ -164,30 +159,31 @@ impl SavedTotals {
 
     pub fn encode_extensions(&self, out: &mut Vec<u8>) {
         out.push(self.is_restored.into());
-        put_u32s(&[self.disconnected_since.len() as u32], out);
+        out.write_u32(self.disconnected_since.len() as u32);
         for (node, since) in &self.disconnected_since {
-            out.extend(node.to_le_bytes());
-            put_u32s(&[*since], out);
+            out.write_u64(*node);
+            out.write_u32(*since);
         }
 
         for Series { record, .. } in self.series.values() {
-            put_u32s(
-                &[record.final_after.unwrap_or(NONE), record.was_closed_through, record.erasures],
-                out,
-            );
+            out.write_u32s(&[
+                record.final_after.unwrap_or(NONE),
+                record.was_closed_through,
+                record.erasures,
+            ]);
             put_gaps(record.gaps.all(), out);
             put_gaps(record.refused_unknown.all(), out);
             put_gaps(record.refused.all(), out);
-            put_u32s(&[record.was_retained_from, record.earlier_meters.len() as u32], out);
+            out.write_u32s(&[record.was_retained_from, record.earlier_meters.len() as u32]);
             for (until, meter) in &record.earlier_meters {
-                put_u32s(&[*until], out);
-                put_bytes(meter.as_bytes(), out);
+                out.write_u32(*until);
+                out.write_short_bytes(meter.as_bytes());
             }
         }
 
-        put_u32s(&[self.unflushed.len() as u32], out);
+        out.write_u32(self.unflushed.len() as u32);
         for (share_holder, unflushed) in &self.unflushed {
-            out.extend(share_holder.0.to_le_bytes());
+            out.write_u64(share_holder.0);
             unflushed.encode(out);
         }
     }
@@ -195,57 +191,57 @@ impl SavedTotals {
     /// Decodes the output of [`Self::encode_extensions`]. The head must already be decoded, because
     /// the extensions follow the order of its series.
     pub fn decode_extensions(&mut self, bytes: &mut &[u8]) -> Option<()> {
-        self.is_restored = read_bool(bytes)?;
-        let disconnected = read_list(bytes, |bytes| Some((read_u64(bytes)?, read_u32(bytes)?)))?;
+        self.is_restored = bytes.read_bool()?;
+        let disconnected = bytes.read_list(|bytes| Some((bytes.read_u64()?, bytes.read_u32()?)))?;
         self.disconnected_since.extend(disconnected);
 
         for series in self.series.values_mut() {
             series.record = SeriesExtensions {
-                final_after: read_optional_u32(bytes)?,
-                was_closed_through: read_u32(bytes)?,
-                erasures: read_u32(bytes)?,
+                final_after: bytes.read_optional_u32()?,
+                was_closed_through: bytes.read_u32()?,
+                erasures: bytes.read_u32()?,
                 gaps: read_gaps(bytes)?,
                 refused_unknown: read_gaps(bytes)?,
                 refused: read_gaps(bytes)?,
-                was_retained_from: read_u32(bytes)?,
-                earlier_meters: read_list(bytes, read_meter)?,
+                was_retained_from: bytes.read_u32()?,
+                earlier_meters: bytes.read_list(read_meter)?,
             };
         }
 
-        let share_holders = read_list(bytes, |bytes| {
-            Some((ShareHolderId(read_u64(bytes)?), UnflushedSpans::decode(bytes)?))
+        let share_holders = bytes.read_list(|bytes| {
+            Some((ShareHolderId(bytes.read_u64()?), UnflushedSpans::decode(bytes)?))
         })?;
         self.unflushed.extend(share_holders);
         Some(())
     }
 
     pub fn decode_sync_state(&mut self, bytes: &mut &[u8]) -> Option<()> {
-        self.sync_states.insert(read_u64(bytes)?, MemberSyncState::decode(bytes)?);
+        self.sync_states.insert(bytes.read_u64()?, MemberSyncState::decode(bytes)?);
         Some(())
     }
 
     /// Decodes the output of [`Customer::encode_extensions`]. The customer must already be
     /// inserted.
     pub fn decode_customer_extensions(&mut self, bytes: &mut &[u8]) -> Option<()> {
-        let key = read_key(bytes)?;
+        let key = bytes.read_key()?;
         let customer = self.pages.get_mut(&page_of(key))?.get_mut(&key)?;
-        customer.generation = read_u32(bytes)?;
-        customer.metadata = read_list(bytes, read_metadata)?.into();
+        customer.generation = bytes.read_u32()?;
+        customer.metadata = bytes.read_list(read_metadata)?.into();
         customer.metadata.is_sorted_by(|earlier, later| earlier.window < later.window).then_some(())
     }
 
     /// Decodes the output of [`Customer::encode_origins`]. The customer's extensions must already
     /// be decoded.
     pub fn decode_customer_origins(&mut self, bytes: &mut &[u8]) -> Option<()> {
-        let key = read_key(bytes)?;
+        let key = bytes.read_key()?;
         let customer = self.pages.get_mut(&page_of(key))?.get_mut(&key)?;
         for metadata in &mut customer.metadata {
             metadata.origins = UnitOrigins {
-                estimated: read_u64(bytes)?.cast_signed(),
-                carried_out: read_u64(bytes)?.cast_signed(),
-                traced: read_u64(bytes)?.cast_signed(),
-                refunded: read_u64(bytes)?.cast_signed(),
-                refunded_next: read_u64(bytes)?.cast_signed(),
+                estimated: bytes.read_i64()?,
+                carried_out: bytes.read_i64()?,
+                traced: bytes.read_i64()?,
+                refunded: bytes.read_i64()?,
+                refunded_next: bytes.read_i64()?,
             };
         }
         Some(())
@@ -254,24 +250,24 @@ impl SavedTotals {
 
 impl Series {
     pub(super) fn encode(&self, id: SeriesId, out: &mut Vec<u8>) {
-        out.extend(id.0.to_le_bytes());
+        out.write_u64(id.0);
         for text in [&self.api, &self.limit, &self.meter] {
-            put_bytes(text.as_bytes(), out);
+            out.write_short_bytes(text.as_bytes());
         }
-        put_u32s(&[self.keep, self.ended_at.unwrap_or(NONE), self.marks.len() as u32], out);
+        out.write_u32s(&[self.keep, self.ended_at.unwrap_or(NONE), self.marks.len() as u32]);
         for mark in &self.marks {
-            put_u32s(&[mark.from, mark.to], out);
+            out.write_u32s(&[mark.from, mark.to]);
         }
     }
 
     fn decode(bytes: &mut &[u8]) -> Option<(SeriesId, Self)> {
-        let id = SeriesId(u64::from_le_bytes(read_array(bytes)?));
+        let id = SeriesId(bytes.read_u64()?);
         let api = read_string(bytes)?;
         let limit = read_string(bytes)?;
         let meter = read_string(bytes)?;
-        let keep = read_u32(bytes)?;
-        let ended_at = read_optional_u32(bytes)?;
-        let marks = read_list(bytes, read_span).filter(|marks| marks.len() <= MARKS_MAX)?;
+        let keep = bytes.read_u32()?;
+        let ended_at = bytes.read_optional_u32()?;
+        let marks = bytes.read_list(read_span).filter(|marks| marks.len() <= MARKS_MAX)?;
 
         let are_apart = marks.is_sorted_by(|earlier, later| earlier.to < later.from);
         are_apart
@@ -281,31 +277,31 @@ impl Series {
 
 impl Customer {
     pub fn encode(&self, key: Key, out: &mut Vec<u8>) {
-        put_key(key, out);
-        out.extend(self.series.0.to_le_bytes());
-        out.extend(self.pending_corrections.to_le_bytes());
-        out.extend(self.last_added_at.as_nanos().to_le_bytes());
-        put_bytes(&self.name, out);
-        put_u32s(&[self.name_mask.map_or(NONE, u32::from), self.totals.len() as u32], out);
+        out.write_key(key);
+        out.write_u64(self.series.0);
+        out.write_i64(self.pending_corrections);
+        out.write_u64(self.last_added_at.as_nanos());
+        out.write_short_bytes(&self.name);
+        out.write_u32s(&[self.name_mask.map_or(NONE, u32::from), self.totals.len() as u32]);
         for Total { window, units } in &self.totals {
-            put_u32s(&[window.opens_at, window.ends_at], out);
-            out.extend_from_slice(&units.to_le_bytes());
+            out.write_u32s(&[window.opens_at, window.ends_at]);
+            out.write_i64(*units);
         }
     }
 
     pub fn decode(bytes: &mut &[u8]) -> Option<(Key, Self)> {
-        let key = read_key(bytes)?;
-        let series = SeriesId(u64::from_le_bytes(read_array(bytes)?));
-        let pending_corrections = i64::from_le_bytes(read_array(bytes)?);
-        let last_added_at = Timestamp::from_nanos(u64::from_le_bytes(read_array(bytes)?));
-        let name = read_bytes(bytes)?.into();
-        let name_mask = read_optional_u32(bytes)?.map(u16::try_from).transpose().ok()?;
+        let key = bytes.read_key()?;
+        let series = SeriesId(bytes.read_u64()?);
+        let pending_corrections = bytes.read_i64()?;
+        let last_added_at = Timestamp::from_nanos(bytes.read_u64()?);
+        let name = read_name(bytes)?.into();
+        let name_mask = bytes.read_optional_u32()?.map(u16::try_from).transpose().ok()?;
 
-        let count = read_u32(bytes)? as usize;
+        let count = bytes.read_u32()? as usize;
         let mut totals = Vec::with_capacity(count.min(bytes.len() / size_of::<Total>()));
         for _ in 0..count {
             let window = read_window(bytes)?;
-            totals.push(Total { window, units: i64::from_le_bytes(read_array(bytes)?) });
+            totals.push(Total { window, units: bytes.read_i64()? });
         }
 
         let is_sorted = totals.is_sorted_by(|earlier, later| earlier.window < later.window);
@@ -336,23 +332,22 @@ impl Customer {
     }
 
     pub fn encode_origins(&self, key: Key, out: &mut Vec<u8>) {
-        put_key(key, out);
+        out.write_key(key);
         for metadata in &self.metadata {
             let UnitOrigins { estimated, carried_out, traced, refunded, refunded_next } =
                 metadata.origins;
-            put_u64s(
+            out.write_u64s(
                 &[estimated, carried_out, traced, refunded, refunded_next].map(i64::cast_unsigned),
-                out,
             );
         }
     }
 
     pub fn encode_extensions(&self, key: Key, out: &mut Vec<u8>) {
-        put_key(key, out);
-        put_u32s(&[self.generation, self.metadata.len() as u32], out);
+        out.write_key(key);
+        out.write_u32s(&[self.generation, self.metadata.len() as u32]);
         for TotalMetadata { window, carried, gaps, .. } in &self.metadata {
-            put_u32s(&[window.opens_at, window.ends_at], out);
-            out.extend(carried.to_le_bytes());
+            out.write_u32s(&[window.opens_at, window.ends_at]);
+            out.write_i64(*carried);
             put_gaps(gaps.all(), out);
         }
     }
@@ -364,8 +359,8 @@ impl MemberSyncState {
     }
 
     pub fn encode(&self, node: u64, out: &mut Vec<u8>) {
-        out.extend(node.to_le_bytes());
-        put_u32s(&[self.since], out);
+        out.write_u64(node);
+        out.write_u32(self.since);
         let flag = if self.needs_format_8() { HAS_CONTACT } else { 0 };
         match self.serving_state {
             ServingState::Serving => out.push(flag),
@@ -373,23 +368,23 @@ impl MemberSyncState {
             ServingState::Left => out.push(flag | 2),
             ServingState::Stopped(incarnation) => {
                 out.push(flag | 3);
-                out.extend(incarnation.to_le_bytes());
+                out.write_u64(incarnation);
             }
         }
         if self.needs_format_8() {
             let MemberContact { responded_at, proposed_at, died_at } = self.contact;
-            put_u32s(&[responded_at, proposed_at, died_at.unwrap_or(NONE)], out);
+            out.write_u32s(&[responded_at, proposed_at, died_at.unwrap_or(NONE)]);
         }
     }
 
     fn decode(bytes: &mut &[u8]) -> Option<Self> {
-        let since = read_u32(bytes)?;
-        let [kind] = read_array(bytes)?;
+        let since = bytes.read_u32()?;
+        let [kind] = bytes.read_array()?;
         let serving_state = match kind & !HAS_CONTACT {
             0 => ServingState::Serving,
             1 => ServingState::Leaving,
             2 => ServingState::Left,
-            3 => ServingState::Stopped(read_u64(bytes)?),
+            3 => ServingState::Stopped(bytes.read_u64()?),
             _ => return None,
         };
         if kind & HAS_CONTACT == 0 {
@@ -397,9 +392,9 @@ impl MemberSyncState {
         }
 
         let contact = MemberContact {
-            responded_at: read_u32(bytes)?,
-            proposed_at: read_u32(bytes)?,
-            died_at: read_optional_u32(bytes)?,
+            responded_at: bytes.read_u32()?,
+            proposed_at: bytes.read_u32()?,
+            died_at: bytes.read_optional_u32()?,
         };
         Some(Self { since, serving_state, contact }).filter(Self::needs_format_8)
     }
@@ -407,28 +402,28 @@ impl MemberSyncState {
 
 impl UnflushedSpans {
     fn encode(&self, out: &mut Vec<u8>) {
-        out.extend(self.flushed_at.as_nanos().to_le_bytes());
-        put_u32s(&[self.spans.len() as u32], out);
+        out.write_u64(self.flushed_at.as_nanos());
+        out.write_u32(self.spans.len() as u32);
         for (began_at, span) in &self.spans {
-            out.extend(began_at.as_nanos().to_le_bytes());
-            put_u32s(&[span.from, span.to], out);
+            out.write_u64(began_at.as_nanos());
+            out.write_u32s(&[span.from, span.to]);
         }
     }
 
     fn decode(bytes: &mut &[u8]) -> Option<Self> {
         let flushed_at = read_time(bytes)?;
-        let spans = read_list(bytes, |bytes| Some((read_time(bytes)?, read_span(bytes)?)))?;
+        let spans = bytes.read_list(|bytes| Some((read_time(bytes)?, read_span(bytes)?)))?;
         (spans.len() <= SPANS_MAX).then_some(Self { flushed_at, spans })
     }
 }
 
 fn read_time(bytes: &mut &[u8]) -> Option<Timestamp> {
-    read_u64(bytes).map(Timestamp::from_nanos)
+    bytes.read_u64().map(Timestamp::from_nanos)
 }
 
 fn put_gap(Gap { cause, span }: Gap, out: &mut Vec<u8>) {
     out.push(cause as u8);
-    put_u32s(&[span.from, span.to], out);
+    out.write_u32s(&[span.from, span.to]);
 }
 
 /// Writes a list of gaps. A cause that has a legacy form is written as two identical gaps of that
@@ -439,37 +434,31 @@ fn put_gaps(gaps: &[Gap], out: &mut Vec<u8>) {
         Some(cause) => core::iter::repeat_n(Gap { cause, ..gap }, 2),
         None => core::iter::repeat_n(gap, 1),
     });
-    put_u32s(&[stored.clone().count() as u32], out);
+    out.write_u32(stored.clone().count() as u32);
     for gap in stored {
         put_gap(gap, out);
     }
 }
 
-/// Writes `bytes` with a `u16` length prefix.
-pub(crate) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
-    out.extend((bytes.len() as u16).to_le_bytes());
-    out.extend_from_slice(bytes);
-}
-
 pub(crate) fn read_window(bytes: &mut &[u8]) -> Option<Window> {
-    Some(Window { opens_at: read_u32(bytes)?, ends_at: read_u32(bytes)? })
+    Some(Window { opens_at: bytes.read_u32()?, ends_at: bytes.read_u32()? })
 }
 
 fn read_span(bytes: &mut &[u8]) -> Option<Span> {
-    let from = read_u32(bytes)?;
-    let to = read_u32(bytes)?;
+    let from = bytes.read_u32()?;
+    let to = bytes.read_u32()?;
     (from <= to).then_some(Span { from, to })
 }
 
 fn read_gap(bytes: &mut &[u8]) -> Option<Gap> {
-    let [number] = read_array(bytes)?;
+    let [number] = bytes.read_array()?;
     let &(cause, _) = GapCause::ALL.get(usize::from(number))?;
     let span = read_span(bytes)?;
     (cause != GapCause::NoLongerKept).then_some(Gap { cause, span })
 }
 
 fn read_gaps<const MAX: usize>(bytes: &mut &[u8]) -> Option<Gaps<MAX>> {
-    let mut stored = read_list(bytes, read_gap)?.into_iter().peekable();
+    let mut stored = bytes.read_list(read_gap)?.into_iter().peekable();
     let mut gaps = Gaps::default();
     while let Some(gap) = stored.next() {
         let repeated = stored.next_if_eq(&gap);
@@ -480,25 +469,24 @@ fn read_gaps<const MAX: usize>(bytes: &mut &[u8]) -> Option<Gaps<MAX>> {
 }
 
 fn read_meter(bytes: &mut &[u8]) -> Option<(u32, String)> {
-    Some((read_u32(bytes)?, read_string(bytes)?))
+    Some((bytes.read_u32()?, read_string(bytes)?))
 }
 
 fn read_string(bytes: &mut &[u8]) -> Option<String> {
-    String::from_utf8(read_bytes(bytes)?.to_vec()).ok()
+    String::from_utf8(read_name(bytes)?.to_vec()).ok()
 }
 
 fn read_metadata(bytes: &mut &[u8]) -> Option<TotalMetadata> {
     Some(TotalMetadata {
         window: read_window(bytes)?,
-        carried: read_u64(bytes)?.cast_signed(),
+        carried: bytes.read_i64()?,
         origins: UnitOrigins::default(),
         gaps: read_gaps(bytes)?,
     })
 }
 
-pub(crate) fn read_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = usize::from(u16::from_le_bytes(read_array(bytes)?));
-    bytes.split_off(..length).filter(|_| length <= NAME_BYTES_MAX)
+pub(crate) fn read_name<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    bytes.read_short_bytes().filter(|name| name.len() <= NAME_BYTES_MAX)
 }
 
 #[cfg(test)]

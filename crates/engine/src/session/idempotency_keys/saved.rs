@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use crate::billing::adjustment::LimitAdjustment;
 use crate::chain::Payers;
-use crate::fields::{put_u32s, read_array, read_bool, read_list, read_u32, read_u64};
+use crate::codec::{ByteReader, ByteWriter};
 use crate::page::Page;
 use crate::permit::PermitId;
 use crate::session::IssuedPermit;
@@ -54,16 +54,16 @@ impl SavedIdempotencyKeys {
     /// Decodes and inserts one record. Returns `None` if the input is invalid.
     pub fn decode(&mut self, bytes: &mut &[u8]) -> Option<()> {
         let id = IdempotencyKey::decode(bytes)?;
-        let completed_at = Timestamp::from_nanos(read_u64(bytes)?);
-        let completed_second = read_u32(bytes)?;
+        let completed_at = Timestamp::from_nanos(bytes.read_u64()?);
+        let completed_second = bytes.read_u32()?;
         let mut record = IdempotencyRecord::new(id, completed_at, completed_second);
-        record.payers = Payers(u16::from_le_bytes(read_array(bytes)?));
-        record.replays = u16::from_le_bytes(read_array(bytes)?);
-        record.is_revoked = read_bool(bytes)?;
+        record.payers = Payers(bytes.read_u16()?);
+        record.replays = bytes.read_u16()?;
+        record.is_revoked = bytes.read_bool()?;
 
-        if read_bool(bytes)? {
-            let permit = if read_bool(bytes)? { Some(read_permit(bytes)?) } else { None };
-            let adjustments = read_list(bytes, LimitAdjustment::decode)?;
+        if bytes.read_bool()? {
+            let permit = if bytes.read_bool()? { Some(read_permit(bytes)?) } else { None };
+            let adjustments = bytes.read_list(LimitAdjustment::decode)?;
             record.extras = Some(Box::new(RecordExtras { permit, adjustments }));
         }
 
@@ -75,18 +75,18 @@ impl SavedIdempotencyKeys {
 impl IdempotencyKey {
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend(self.hash);
-        put_u32s(&[self.request_hash, self.ttl_secs], out);
-        out.extend(self.owner.to_le_bytes());
+        out.write_u32s(&[self.request_hash, self.ttl_secs]);
+        out.write_u16(self.owner);
         out.push(self.is_adjustment.into());
     }
 
     pub fn decode(bytes: &mut &[u8]) -> Option<Self> {
         Some(Self {
-            hash: read_array(bytes)?,
-            request_hash: read_u32(bytes)?,
-            ttl_secs: read_u32(bytes)?,
-            owner: u16::from_le_bytes(read_array(bytes)?),
-            is_adjustment: read_bool(bytes)?,
+            hash: bytes.read_array()?,
+            request_hash: bytes.read_u32()?,
+            ttl_secs: bytes.read_u32()?,
+            owner: bytes.read_u16()?,
+            is_adjustment: bytes.read_bool()?,
         })
     }
 }
@@ -95,10 +95,10 @@ impl IdempotencyRecord {
     fn encode(&self, hash: KeyHash, out: &mut Vec<u8>) {
         let Self { request_hash, ttl_secs, owner, is_adjustment, .. } = *self;
         IdempotencyKey { hash, request_hash, ttl_secs, owner, is_adjustment }.encode(out);
-        out.extend(self.completed_at.as_nanos().to_le_bytes());
-        put_u32s(&[self.completed_second], out);
-        out.extend(self.payers.0.to_le_bytes());
-        out.extend(self.replays.to_le_bytes());
+        out.write_u64(self.completed_at.as_nanos());
+        out.write_u32(self.completed_second);
+        out.write_u16(self.payers.0);
+        out.write_u16(self.replays);
         out.push(self.is_revoked.into());
         out.push(self.extras.is_some().into());
 
@@ -106,10 +106,10 @@ impl IdempotencyRecord {
         out.push(record_extras.permit.is_some().into());
         if let Some(IssuedPermit { id, expires_at, references }) = record_extras.permit {
             out.extend(id.0);
-            out.extend(expires_at.as_nanos().to_le_bytes());
-            put_u32s(&[references], out);
+            out.write_u64(expires_at.as_nanos());
+            out.write_u32(references);
         }
-        put_u32s(&[record_extras.adjustments.len() as u32], out);
+        out.write_u32(record_extras.adjustments.len() as u32);
         for change in &record_extras.adjustments {
             change.encode(out);
         }
@@ -118,8 +118,8 @@ impl IdempotencyRecord {
 
 fn read_permit(bytes: &mut &[u8]) -> Option<IssuedPermit> {
     Some(IssuedPermit {
-        id: PermitId(read_array(bytes)?),
-        expires_at: Timestamp::from_nanos(read_u64(bytes)?),
-        references: read_u32(bytes)?,
+        id: PermitId(bytes.read_array()?),
+        expires_at: Timestamp::from_nanos(bytes.read_u64()?),
+        references: bytes.read_u32()?,
     })
 }

@@ -25,9 +25,9 @@ use alloc::collections::VecDeque;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use crate::codec::{ByteReader, ByteWriter};
 use crate::store::call::ReplyField::{self, Decimal, Digits, Integer, Null};
 use crate::store::call::{Call, KeyLabel, Program, QuotaUsage, StoreError, StoreReply, option};
-use crate::store::framing::{put_name, read_array, read_name};
 use crate::store::{NEVER, PROJECTS_MAX, micros, millis};
 use crate::time::{Now, Timestamp};
 
@@ -122,7 +122,7 @@ pub(crate) fn encode(
     };
 
     out.extend([kind, label.project]);
-    put_name(out, name);
+    out.write_short_bytes(name);
     out.extend(expires_at.to_le_bytes());
     out.extend(label.quota.map_or(NO_QUOTA, |quota| quota as i64).to_le_bytes());
     for number in numbers {
@@ -139,9 +139,9 @@ pub(crate) fn encode(
 /// Decodes one key as its name, value, expiry and label. Returns `None` if the input is truncated
 /// or invalid.
 pub(crate) fn decode<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], LegacyValue, i64, KeyLabel)> {
-    let [kind, project] = read_array(bytes)?;
-    let name = read_name(bytes)?;
-    let mut next = || read_array(bytes).map(i64::from_le_bytes);
+    let [kind, project] = bytes.read_array()?;
+    let name = bytes.read_short_bytes()?;
+    let mut next = || bytes.read_i64();
     let expires_at = next()?;
     let quota = u64::try_from(next()?).ok();
 
