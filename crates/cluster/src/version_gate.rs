@@ -16,11 +16,11 @@ use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::storage::RaftStateMachine;
 use tollkeeper_engine::batch::ANY_POLICY;
+use tollkeeper_engine::rules;
 
 use crate::formats::entry::{ProposedBatch, TOO_NEW};
 use crate::formats::versions::{
-    BILLING_APPLY_VERSION, CORRECTIONS_APPLY_VERSION, FIRST_APPLY_VERSION, HOLDS_APPLY_VERSION,
-    OLDEST_RELEASED_APPLY_VERSION, UNITS_APPLY_VERSION, WALL_TIME_STEPS_APPLY_VERSION,
+    FIRST_APPLY_VERSION, OLDEST_RELEASED_APPLY_VERSION, UNITS_APPLY_VERSION,
 };
 use crate::host::Host;
 use crate::peer::Links;
@@ -78,17 +78,9 @@ impl<'a, SM: RaftStateMachine<TypeConfig>> VersionGate<'a, SM> {
     /// Returns the minimum apply version for the next entry. If that is above the active version,
     /// the entry activates it.
     pub(crate) fn min_for_entry(&self) -> u8 {
-        let are_known = |rules: &u8| self.require(*rules).is_ok();
-        [
-            CORRECTIONS_APPLY_VERSION,
-            HOLDS_APPLY_VERSION,
-            BILLING_APPLY_VERSION,
-            WALL_TIME_STEPS_APPLY_VERSION,
-            UNITS_APPLY_VERSION,
-        ]
-        .into_iter()
-        .find(are_known)
-        .unwrap_or(FIRST_APPLY_VERSION)
+        let with_own_rules = UNITS_APPLY_VERSION..=rules::LATEST.apply_version();
+        let newest = with_own_rules.rev().find(|version| self.require(*version).is_ok());
+        newest.unwrap_or(FIRST_APPLY_VERSION)
     }
 
     /// Returns the apply version for an entry with these batches. Batches that some member cannot

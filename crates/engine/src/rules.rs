@@ -118,10 +118,10 @@ impl RulesVersion {
 ///
 /// Relaxed ordering is enough: only the thread that applies the log depends on when it changes.
 #[derive(Clone)]
-pub(crate) struct SharedRulesVersion(Arc<OwnCacheLine<AtomicU32>>);
+pub struct SharedRulesVersion(Arc<OwnCacheLine<AtomicU32>>);
 
 impl SharedRulesVersion {
-    pub(crate) fn latest() -> Self {
+    pub fn latest() -> Self {
         Self(Arc::new(OwnCacheLine(AtomicU32::new(LATEST.0.into()))))
     }
 

@@ -62,7 +62,7 @@ pub struct Billing {
 /// Construction and queries.
 impl Billing {
     pub(crate) fn new(seed: &Seed, version: &SharedRulesVersion) -> Self {
-        let credits = Credits::with_rules_version(seed, SavedCredits::default(), version.clone());
+        let credits = Credits::new(seed, SavedCredits::default(), version.clone());
         Self {
             ledger: credits.ledger(),
             credits: Box::new(Metered::new(credits)),
@@ -851,7 +851,7 @@ pub(crate) struct RestoredBalances {
 
 impl RestoredBalances {
     pub(crate) fn new(seed: &Seed, credits: SavedCredits, holds: SavedHolds) -> Self {
-        Self { credits: Credits::new(seed, credits), holds }
+        Self { credits: Credits::new(seed, credits, SharedRulesVersion::latest()), holds }
     }
 }
 

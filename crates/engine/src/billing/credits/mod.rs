@@ -77,15 +77,7 @@ pub struct Credits {
 
 impl Credits {
     /// Builds the indexes for the balances of a snapshot. `seed` keys the hashes of grant ids.
-    pub fn new(seed: &Seed, balances: SavedCredits) -> Self {
-        Self::with_rules_version(seed, balances, SharedRulesVersion::latest())
-    }
-
-    pub(super) fn with_rules_version(
-        seed: &Seed,
-        balances: SavedCredits,
-        version: SharedRulesVersion,
-    ) -> Self {
+    pub fn new(seed: &Seed, balances: SavedCredits, version: SharedRulesVersion) -> Self {
         let mut credits = Self {
             ledger: Arc::new(CreditLedger::new(version)),
             ids: KeySpace::derive(seed, [&b"grant"[..]]),

@@ -10,7 +10,7 @@ use tollkeeper_engine::billing::credits::{
     CreditChange, CreditChangeError, CreditChangeOutcome, Credits, SavedCredits,
 };
 use tollkeeper_engine::billing::totals::SeriesId;
-use tollkeeper_engine::rules;
+use tollkeeper_engine::rules::{self, SharedRulesVersion};
 use tollkeeper_engine::state::headroom::OperatorRecord;
 use tollkeeper_policy::{ChangeResult, CreditChanges, OperatorChange};
 
@@ -94,7 +94,7 @@ impl CreditSubmitter<'_> {
         }
 
         let now = self.core.credits_time();
-        let mut copy = Credits::new(self.core.state.seed(), touched);
+        let mut copy = Credits::new(self.core.state.seed(), touched, SharedRulesVersion::latest());
         let before = copy.bytes();
         let mut dry_run = CreditDryRun::default();
         for change in credit_changes {

@@ -237,7 +237,11 @@ impl Shop {
             all.decode_ages(&mut bytes);
             all.decode_revoked_parts(&mut bytes);
         }
-        self.state.credits_mut().replace(Credits::new(self.state.seed(), all));
+        self.state.credits_mut().replace(Credits::new(
+            self.state.seed(),
+            all,
+            crate::rules::SharedRulesVersion::latest(),
+        ));
     }
 
     /// Passes balances, holds and reservations through their bytes.
