@@ -87,16 +87,18 @@ pub(crate) fn cap_limits(state: &State, policy: &Policy) {
     state.set_reserves(reserves.collect());
 }
 
-/// Configures which limits retain usage totals from `now` on, and which of them fail closed without
-/// memory for a total.
+/// Configures the low-balance thresholds, which limits retain usage totals from `now` on, and which
+/// of them fail closed without memory for a total.
 ///
 /// `was_charged` tells whether a limit may have been charged before.
-pub(crate) fn configure_totals(
+pub(crate) fn configure_billing(
     state: &State,
     policy: &Policy,
     now: UtcTime,
     was_charged: impl Fn(LimitId) -> bool,
 ) {
+    state.apply_billing(BillingCommand::SetLowThresholds(policy.low_balance_thresholds()));
+
     let seconds = |span: Nanos| (span.get() / SECOND) as u32;
     let ending = removed_series(state, policy);
     let with_totals = policy.api_limits().filter_map(|(api, limit)| {

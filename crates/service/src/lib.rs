@@ -87,7 +87,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::{ArcSwap, Guard};
 use tollkeeper_engine::batch::{Command, CommandBatch, CommandDetails, Operands};
-use tollkeeper_engine::billing::BillingCommand;
 use tollkeeper_engine::billing::finality::Finality;
 use tollkeeper_engine::billing::totals::to_epoch_secs;
 use tollkeeper_engine::charge::Charge;
@@ -103,7 +102,7 @@ use tollkeeper_policy::IdAllocationError;
 use budget::{BudgetState, MemoryBudget};
 use check::CheckContext;
 use cluster::ClusterHandles;
-use headroom::{RefusedKeys, cap_inline, cap_limits, configure_totals};
+use headroom::{RefusedKeys, cap_inline, cap_limits, configure_billing};
 use observe::ObserveContext;
 use operator::OperatorContext;
 
@@ -208,10 +207,7 @@ impl Service {
         // was compiled with.
         let operator = OperatorContext::new(&mut loaded)?;
         cap_limits(&state, &loaded.policy);
-        state.apply_billing(BillingCommand::SetLowThresholds(
-            loaded.policy.low_balance_thresholds(),
-        ));
-        configure_totals(&state, &loaded.policy, loaded.loaded_at, |limit| {
+        configure_billing(&state, &loaded.policy, loaded.loaded_at, |limit| {
             table.keys_of(limit) > 0
         });
 

@@ -21,7 +21,7 @@ use alloc::vec::Vec;
 use core::ops::DerefMut;
 
 use crate::chain::{Payers, are_linked};
-use crate::charge::{Amend, CHARGES_MAX, ChainPosition, Charge, LimitId};
+use crate::charge::{Amend, CHARGES_MAX, ChainPosition, Charge};
 use crate::decision::{Decision, Reading, Refusal, Verdict};
 use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
 use crate::key::{Key, Seed};
@@ -86,18 +86,6 @@ impl Billing {
         lock(&self.credits)
     }
 
-    /// Returns whether any limit has totals, or has had any.
-    #[inline(always)]
-    pub(crate) fn are_totals_in_use(&self) -> bool {
-        self.totals.is_in_use()
-    }
-
-    /// Returns whether the current policy keeps totals for `limit`.
-    #[inline]
-    pub(crate) fn keeps_totals(&self, limit: LimitId) -> bool {
-        self.totals.series_of(limit).is_some()
-    }
-
     pub(crate) fn balance_count(&self) -> u64 {
         lock(&self.credits).customers().values().sum()
     }
@@ -140,14 +128,8 @@ impl Billing {
     }
 
     #[inline(always)]
-    pub(crate) fn try_add_to_last_total(
-        &self,
-        key: Key,
-        units: u64,
-        now: u32,
-        name_mask: u16,
-    ) -> bool {
-        self.totals.try_add_to_last_total(key, units, now, name_mask)
+    pub(crate) fn try_add_to_last_total(&self, key: Key, units: u64, now: u32, mask: u16) -> bool {
+        self.totals.try_add_to_last_total(key, units, now, mask)
     }
 
     /// Decides and books a check that has payments.
@@ -243,16 +225,6 @@ impl Billing {
                 self.totals.record_gap(scope, gap, now, growth_budget);
             }
         }
-    }
-
-    /// Moves a reservation's charges to the current windows of their totals.
-    #[inline]
-    pub(crate) fn in_current_windows<'c>(
-        &self,
-        charges: &'c [Charge],
-        now: Now,
-    ) -> Cow<'c, [Charge]> {
-        self.totals.in_current_windows(charges, now)
     }
 
     /// Adds the changes from a reservation step to the totals, if they are billed under `verdict`.
@@ -671,11 +643,6 @@ impl Billing {
         self.credits.bytes() + self.totals.bytes()
     }
 
-    #[inline]
-    pub(crate) fn totals_bytes(&self) -> u64 {
-        self.totals.bytes()
-    }
-
     /// Computes the claim for a state of at most `max_bytes`.
     ///
     /// `publish` runs with the head of the totals locked, so that an older claim cannot overwrite a
@@ -711,12 +678,6 @@ impl Billing {
             unused_reserves: unused,
             ample_totals: ample,
         });
-    }
-
-    /// Returns whether `charge` must be refused if there is no memory for its total.
-    #[inline]
-    pub(crate) fn is_strict(&self, charge: &Charge) -> bool {
-        self.totals.is_strict(charge)
     }
 
     /// Returns whether any link of `charge`'s chain has a total for the current window.

@@ -356,7 +356,7 @@ impl State {
         }
         let mut reservations = lock(&self.reservations);
         let payments = &mut self.billing.payments(pinned, growth_budget);
-        let charges = &self.billing.in_current_windows(charges, clock.now());
+        let charges = &self.totals().in_current_windows(charges, clock.now());
         let (outcome, receipt) =
             reservations.apply(step, charges, request.as_mut(), payments, clock, readings);
 

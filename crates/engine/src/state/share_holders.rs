@@ -178,7 +178,7 @@ impl State {
         growth_budget: &GrowthBudget,
         apply: impl FnOnce() -> Outcome,
     ) -> Outcome {
-        if !self.billing.are_totals_in_use() {
+        if !self.totals().is_in_use() {
             return apply();
         }
 

@@ -6,7 +6,7 @@ use tollkeeper_platform::clock::WALL_NANOS_MAX;
 use tollkeeper_policy::OperatorRecords;
 
 use crate::Core;
-use crate::headroom::configure_totals;
+use crate::headroom::configure_billing;
 
 use super::records::Records;
 
@@ -58,7 +58,7 @@ impl TestControls<'_> {
         empty.saved.sessions_opened = unused;
         self.core.state.restore(empty);
 
-        configure_totals(&self.core.state, &self.core.loaded().policy, now, |_| false);
+        configure_billing(&self.core.state, &self.core.loaded().policy, now, |_| false);
         self.records.restore(OperatorRecords::default());
         Ok(now)
     }

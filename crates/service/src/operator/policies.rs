@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tollkeeper_engine::billing::BillingCommand;
 use tollkeeper_engine::time::UtcTime;
 use tollkeeper_platform::metrics::cells::Cells;
 use tollkeeper_policy::{
@@ -25,7 +24,7 @@ use crate::headroom::RefusedKeys;
 use crate::observe::activity::Activity;
 use crate::{
     AuditLog, ChangeReply, ClusterError, Core, GatedChange, LoadedPolicy, PolicyHistory,
-    PolicySubmission, cap_limits, configure_totals, lock,
+    PolicySubmission, cap_limits, configure_billing, lock,
 };
 
 use super::billing::orphans::{OrphanedBalances, check_balances};
@@ -213,8 +212,6 @@ impl Policies<'_> {
         }
 
         cap_limits(&self.core.state, &policy);
-        let thresholds = policy.low_balance_thresholds();
-        self.core.state.apply_billing(BillingCommand::SetLowThresholds(thresholds));
 
         // A limit that the old policy also had may have been charged before its totals begin.
         let old_names: BTreeSet<_> =
@@ -222,7 +219,7 @@ impl Policies<'_> {
         // Under test control, the clock that dates charges may differ from `now`.
         let kept_from =
             if self.core.clock.is_test_controlled() { self.core.now().calendar() } else { now };
-        configure_totals(&self.core.state, &policy, kept_from, |id| {
+        configure_billing(&self.core.state, &policy, kept_from, |id| {
             policy.limit(id).is_some_and(|limit| old_names.contains(&(&limit.api, &limit.name)))
         });
         state.ids = id_registry;

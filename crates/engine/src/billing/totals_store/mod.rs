@@ -43,7 +43,7 @@ use crate::billing::totals::{
     ApiMemory, Customer, CustomerPage, Gap, GapCause, PAGES, RetainedLimit, SavedTotals,
     SeriesExtensions, SeriesId, Span, Window, has_capacity_everywhere, page_of, to_epoch_secs,
 };
-use crate::charge::{Charge, Effect, LimitId};
+use crate::charge::{Charge, LimitId};
 use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
 use crate::key::Key;
 use crate::kinds::Period;
@@ -358,13 +358,6 @@ impl TotalsWriter {
         for (flag, number) in self.strict.iter().zip(0..) {
             flag.store(limits.contains(&LimitId(number)), Ordering::Relaxed);
         }
-    }
-
-    pub(crate) fn is_strict(&self, charge: &Charge) -> bool {
-        let flag = self.strict.get(usize::from(charge.limit.0));
-        flag.is_some_and(|flag| flag.load(Ordering::Relaxed))
-            && charge.effect != Effect::Shadow
-            && self.rules_version() >= rules::STRICT_LIMITS
     }
 
     pub(crate) fn strict_series(&self) -> impl Iterator<Item = SeriesId> {

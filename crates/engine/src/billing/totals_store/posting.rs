@@ -181,7 +181,11 @@ impl TotalsWriter {
         let mut head = lock(&self.head);
         let closed_through =
             head.series.get(&series).map_or(0, |series| series.closed_through(second));
-        let posting = self.destination(charge, delta, closed_through, second).posting(delta.units);
+        let destination = match delta.window {
+            Some(own) if own.ends_at > closed_through || delta.is_reserved => Destination::Own(own),
+            _ => self.window_at(charge, second).map_or(Destination::Pending, Destination::Carried),
+        };
+        let posting = destination.posting(delta.units);
 
         if let Some(window) = posting.window {
             // Without capacity, a lost charge makes a later total too low, and a lost refund makes
@@ -214,20 +218,6 @@ impl TotalsWriter {
             // The reservation's total was erased, so the units that it returns are already gone.
             None if delta.is_reserved && delta.units < 0 => None,
             None => self.series_of(charge.limit),
-        }
-    }
-
-    /// Chooses the total for `delta` at `second`. Windows that end by `closed_through` are closed.
-    fn destination(
-        &self,
-        charge: &Charge,
-        delta: TotalsDelta,
-        closed_through: u32,
-        second: u32,
-    ) -> Destination {
-        match delta.window {
-            Some(own) if own.ends_at > closed_through || delta.is_reserved => Destination::Own(own),
-            _ => self.window_at(charge, second).map_or(Destination::Pending, Destination::Carried),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The read-only interface of the totals.
 
+use alloc::borrow::Cow;
 use alloc::vec::Vec;
 use core::ops::Deref;
 
@@ -7,8 +8,10 @@ use crate::billing::totals::{
     Customer, CustomerPage, Gap, GapScope, PAGES, SavedTotals, SeriesId, Span, Window, page_of,
     to_epoch_secs,
 };
-use crate::charge::{Charge, LimitId};
+use crate::charge::{Charge, Effect, LimitId};
 use crate::key::Key;
+use crate::kinds::Boundaries;
+use crate::quota::Quota;
 use crate::rules::{self, RulesVersion};
 use crate::sync::{MutexGuard, Ordering};
 use crate::time::Now;
@@ -157,6 +160,40 @@ impl Totals {
 
     pub(super) fn stored_window_at(&self, key: Key, second: u32) -> Option<Window> {
         self.with_customer(key, |customer| customer.window_at(second))?
+    }
+
+    pub(crate) fn is_strict(&self, charge: &Charge) -> bool {
+        let flag = self.strict.get(usize::from(charge.limit.0));
+        flag.is_some_and(|flag| flag.load(Ordering::Relaxed))
+            && charge.effect != Effect::Shadow
+            && self.rules_version() >= rules::STRICT_LIMITS
+    }
+
+    /// Returns a reservation's `charges`, with each retained charge moved to the current window if
+    /// its own has ended since it was resolved. All later steps of the reservation count in the
+    /// returned windows.
+    pub(crate) fn in_current_windows<'c>(
+        &self,
+        charges: &'c [Charge],
+        now: Now,
+    ) -> Cow<'c, [Charge]> {
+        let mut moved = Cow::Borrowed(charges);
+        let second = to_epoch_secs(now.calendar());
+        for (index, charge) in charges.iter().enumerate() {
+            if self.series_of(charge.limit).is_some()
+                && let Some(window) = Window::containing(charge, second)
+                && Window::resolved_for(charge) != Some(window)
+                && let Quota::Calendar(calendar) | Quota::Prepaid(calendar) =
+                    &mut moved.to_mut()[index].quota
+            {
+                // The next window's end is approximate. No reservation stays open long enough for
+                // that to matter.
+                let Window { opens_at, ends_at } = window;
+                let next_ends_at = ends_at.saturating_add(ends_at - opens_at);
+                calendar.move_to(Boundaries { opens_at, ends_at, next_ends_at });
+            }
+        }
+        moved
     }
 }
 

@@ -6,49 +6,18 @@
 //! A [hold](crate::billing::holds) bills nothing until it is settled, but the capacity for its
 //! totals is checked when the hold is created.
 
-use alloc::borrow::Cow;
-
 use crate::billing::totals::{
     Customer, Gap, GapCause, GapScope, SeriesId, Span, Window, to_epoch_secs,
 };
 use crate::charge::Charge;
 use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
 use crate::key::Key;
-use crate::kinds::Boundaries;
-use crate::quota::Quota;
 use crate::rules;
 use crate::time::Now;
 
 use super::{TotalKey, TotalsDelta, TotalsWriter, lock, saturating_signed};
 
 impl TotalsWriter {
-    /// Returns a reservation's `charges`, with each retained charge moved to the current window if
-    /// its own has ended since it was resolved. All later steps of the reservation count in the
-    /// returned windows.
-    pub(crate) fn in_current_windows<'c>(
-        &self,
-        charges: &'c [Charge],
-        now: Now,
-    ) -> Cow<'c, [Charge]> {
-        let mut moved = Cow::Borrowed(charges);
-        let second = to_epoch_secs(now.calendar());
-        for (index, charge) in charges.iter().enumerate() {
-            if self.series_of(charge.limit).is_some()
-                && let Some(window) = Window::containing(charge, second)
-                && Window::resolved_for(charge) != Some(window)
-                && let Quota::Calendar(calendar) | Quota::Prepaid(calendar) =
-                    &mut moved.to_mut()[index].quota
-            {
-                // The next window's end is approximate. No reservation stays open long enough for
-                // that to matter.
-                let Window { opens_at, ends_at } = window;
-                let next_ends_at = ends_at.saturating_add(ends_at - opens_at);
-                calendar.move_to(Boundaries { opens_at, ends_at, next_ends_at });
-            }
-        }
-        moved
-    }
-
     /// Posts changes to reserved units, each to the window that its charge was resolved for.
     #[inline(never)]
     pub(crate) fn post_reserved(

@@ -101,7 +101,7 @@ impl Headroom<'_> {
     /// Returns whether every strict limit has memory for new totals, even if all of `more` goes to
     /// totals.
     pub(super) fn has_ample_totals(&self, more: MemoryDemand) -> bool {
-        let bytes = self.state.billing.totals_bytes() + self.added.heap + more.heap;
+        let bytes = self.state.totals().bytes() + self.added.heap + more.heap;
         bytes < self.state.budget.ample_totals_threshold.load(Ordering::Relaxed)
     }
 
@@ -112,7 +112,7 @@ impl Headroom<'_> {
         charge: &Charge,
         charges: &[Charge],
     ) -> bool {
-        self.state.billing.keeps_totals(charge.limit)
+        self.state.totals().series_of(charge.limit).is_some()
             && self.fits(counter, self.percent_of_max(TOTALS_PERCENT))
             && self.is_known(charge, charges)
     }
@@ -132,7 +132,7 @@ impl Headroom<'_> {
         now: Now,
     ) -> Result<MemoryDemand, Refusal> {
         let billing = &self.state.billing;
-        if !billing.is_strict(charge)
+        if !billing.totals().is_strict(charge)
             || !may_be_billed(command, charge)
             || billing.has_current_total(charge, charges, now)
         {

@@ -13,7 +13,7 @@ const TOTALS_KNOWN_PERCENT: u64 = 50;
 
 impl Headroom<'_> {
     pub(super) fn growth_budget_as_format_5(&self) -> GrowthBudget {
-        let totals_bytes = HEAP_COPIES * self.state.billing.totals_bytes();
+        let totals_bytes = HEAP_COPIES * self.state.totals().bytes();
         let used = self.used();
         let fits = |totals_percent, state_percent| {
             used < self.unreserved(state_percent)
