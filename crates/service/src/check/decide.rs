@@ -161,13 +161,10 @@ impl Decider {
                     );
                 }
                 self.count(requests.item(index), outcome, view.loaded);
-                after_outcome(
-                    &self.service,
-                    &mut self.scratch,
-                    requests.item(index),
-                    outcome,
-                    view.loaded,
-                );
+                if self.service.state.totals().is_in_use() {
+                    let item = requests.item(index);
+                    after_outcome(&self.service, &mut self.scratch, item, outcome, view.loaded);
+                }
                 // This step comes last, because only the response may depend on it.
                 if requests.is_denied(outcome) && view.loaded.has_overrides() {
                     requests.add_block_retry_times(view.loaded, index, outcome, &mut self.scratch);

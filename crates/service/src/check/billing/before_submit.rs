@@ -5,7 +5,7 @@
 
 use tollkeeper_engine::batch::{COMMANDS_MAX, Command, CommandBatch};
 use tollkeeper_engine::billing::payment::unsplit_shadowed;
-use tollkeeper_engine::billing::totals::EVENTS_BYTES_MAX;
+use tollkeeper_engine::billing::totals::{EVENTS_BYTES_MAX, TotalsEvent};
 use tollkeeper_engine::billing::totals_store::Totals;
 use tollkeeper_engine::rules;
 use tollkeeper_engine::time::Now;
@@ -13,8 +13,8 @@ use tollkeeper_engine::time::Now;
 use crate::LoadedPolicy;
 use crate::check::request::{ItemView, Requests};
 
-use super::mode_gaps::encode_skipped_gaps;
-use super::names::{attach_names, lacks_name};
+use super::mode_gaps::emit_skipped_gaps;
+use super::names::{emit_missing_names, is_for_account, lacks_name};
 
 /// The billing of one command batch while the batch is built.
 ///
@@ -68,11 +68,8 @@ impl<'a> BeforeSubmit<'a> {
         batch: &mut CommandBatch,
     ) {
         let item = requests.item(index);
-        if self.needs_name {
-            attach_names(item, self.loaded, self.totals, now, batch, &mut self.events);
-        }
-        if !item.skipped_limits().is_empty() {
-            encode_skipped_gaps(item, self.loaded, self.totals, now, &mut self.events);
+        if self.needs_name || !item.skipped_limits().is_empty() {
+            self.collect_events(item, now, batch);
         }
 
         // Amendments stay split. They never deny, and unsplit they would change each limit in the
@@ -80,6 +77,29 @@ impl<'a> BeforeSubmit<'a> {
         if self.totals.rules_version() < rules::HOLDS && !matches!(command, Command::Amend { .. }) {
             let charges = requests.items[index].charges.clone();
             unsplit_shadowed(&mut requests.charges[charges]);
+        }
+    }
+
+    /// Collects missing names, and the gaps of a report. Those gaps go into the report's own log
+    /// entry, so that a crash cannot keep the report and lose the gaps.
+    #[cold]
+    fn collect_events(&mut self, item: ItemView<'_>, now: Now, batch: &mut CommandBatch) {
+        let Self { totals, loaded, needs_name, ref mut events } = *self;
+        let mut encode = |event: TotalsEvent<'_>| match event {
+            TotalsEvent::Gap(scope, gap) => totals.encode_gap(scope, gap, events),
+            name => name.encode(events),
+        };
+        if needs_name {
+            // This event applies to the next command, so it cannot wait for the end of the batch.
+            if totals.rules_version() >= rules::TOTALS_RESERVES && is_for_account(item, loaded) {
+                let mut account = Vec::new();
+                TotalsEvent::Account.encode(&mut account);
+                batch.push_events(&account);
+            }
+            emit_missing_names(item, loaded, totals, now, &mut encode);
+        }
+        if !item.skipped_limits().is_empty() {
+            emit_skipped_gaps(item, loaded, totals, now, &mut encode);
         }
     }
 

@@ -94,22 +94,6 @@ pub(in crate::check) fn record_unbilled_gaps(
     });
 }
 
-/// Appends a report's gaps to the events of the report's own log entry, so that a crash cannot keep
-/// the report and lose the gaps.
-#[cold]
-pub(super) fn encode_skipped_gaps(
-    item: ItemView<'_>,
-    loaded: &LoadedPolicy,
-    totals: &Totals,
-    now: Now,
-    events: &mut Vec<u8>,
-) {
-    emit_skipped_gaps(item, loaded, totals, now, &mut |event| match event {
-        TotalsEvent::Gap(scope, gap) => totals.encode_gap(scope, gap, events),
-        name => name.encode(events),
-    });
-}
-
 /// Emits gaps for the limits that a report skipped because of an unusable attribute.
 #[cold]
 pub(in crate::check) fn emit_skipped_gaps(

@@ -10,14 +10,12 @@
 //! | from a quota share | already exists, because the key's first request uses the log |
 //! | by local fallback | follows the deferred charge |
 
-use tollkeeper_engine::batch::CommandBatch;
 use tollkeeper_engine::billing::totals::{TotalsEvent, has_capacity_everywhere};
 use tollkeeper_engine::billing::totals_store::Totals;
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::Reading;
 use tollkeeper_engine::growth_budget::GrowthBudget;
 use tollkeeper_engine::key::Key;
-use tollkeeper_engine::rules;
 use tollkeeper_engine::time::Now;
 use tollkeeper_policy::{Handle, Limit, Scratch};
 
@@ -99,25 +97,6 @@ pub(in crate::check) fn lacks_name(
     unnamed_charges(item, handle, totals).any(|(_, charge, limit)| {
         !(is_plain_check && totals.inherits_name(charge, charges, limit.keys.shown_parts))
     })
-}
-
-/// Appends the request's missing names to `names`, which the caller adds at the end of the batch.
-/// If the request is for a recorded account, also pushes an event that says so onto `batch`.
-#[cold]
-pub(super) fn attach_names(
-    item: ItemView<'_>,
-    loaded: &LoadedPolicy,
-    totals: &Totals,
-    now: Now,
-    batch: &mut CommandBatch,
-    names: &mut Vec<u8>,
-) {
-    if totals.rules_version() >= rules::TOTALS_RESERVES && is_for_account(item, loaded) {
-        let mut event = Vec::new();
-        TotalsEvent::Account.encode(&mut event);
-        batch.push_events(&event);
-    }
-    emit_missing_names(item, loaded, totals, now, &mut |event| event.encode(names));
 }
 
 /// Returns whether the request belongs to an account that an operator has recorded.

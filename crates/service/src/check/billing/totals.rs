@@ -81,12 +81,8 @@ fn add_to_new_total(
                 handle.has_recorded_account(request, &loaded.context(now))
         });
     }
-    service.state.apply_billing(BillingCommand::PostCharge {
-        charge: &charge,
-        units,
-        now,
-        growth_budget,
-    });
+    let command = BillingCommand::PostCharge { charge: &charge, units, now, growth_budget };
+    service.state.apply_billing(command);
 
     let lacks_name = totals
         .with_customer(charge.key, |customer| customer.name_mask != Some(limit.keys.shown_parts));
@@ -97,23 +93,10 @@ fn add_to_new_total(
     }
 }
 
-/// Runs the billing hook once a request has its outcome.
-#[inline(always)]
-pub(in crate::check) fn after_outcome(
-    service: &Service,
-    scratch: &mut Scratch,
-    item: ItemView<'_>,
-    outcome: usize,
-    loaded: &LoadedPolicy,
-) {
-    if service.state.totals().is_in_use() {
-        complete_totals(service, scratch, item, outcome, loaded);
-    }
-}
-
-/// Records the names and gaps that applying the command could not record.
+/// Records the names and gaps that applying the command could not record. Call it after each
+/// outcome while totals are in use.
 #[inline(never)]
-fn complete_totals(
+pub(in crate::check) fn after_outcome(
     service: &Service,
     scratch: &mut Scratch,
     item: ItemView<'_>,
@@ -133,32 +116,24 @@ fn complete_totals(
         });
     }
 
+    let charges = item.operands().charges;
+    let with_request: WithRequest<'_> = &|position, visit| item.with_request(Some(position), visit);
+    let deferred_writes = service.deferred_writes();
     match item.requests.outcomes.list[outcome] {
         Outcome::Decided(Decision { verdict: Verdict::Allow, now, .. }) => {
-            let charges = item.operands().charges;
             let readings = item.requests.outcomes.readings(outcome);
             for (position, (charge, reading)) in charges.iter().zip(readings).enumerate() {
                 if is_shadow_overrun(charge, reading) {
-                    let with_request: WithRequest<'_> =
-                        &|position, visit| item.with_request(Some(position), visit);
                     let namer = Namer { handle, with_request, loaded, now };
-                    record_shadow_overrun_gap(service.deferred_writes(), &namer, position, charges);
+                    record_shadow_overrun_gap(deferred_writes, &namer, position, charges);
                 }
             }
         }
         Outcome::Decided(Decision { now, .. }) => {
-            let with_request: WithRequest<'_> =
-                &|position, visit| item.with_request(Some(position), visit);
-            let charges = item.operands().charges;
             for (position, charge) in charges.iter().enumerate() {
                 if is_blocked_retroactive(charge, charges) {
                     let namer = Namer { handle, with_request, loaded, now };
-                    record_blocked_retroactive_gap(
-                        service.deferred_writes(),
-                        &namer,
-                        position,
-                        charge,
-                    );
+                    record_blocked_retroactive_gap(deferred_writes, &namer, position, charge);
                 }
             }
             return;
@@ -167,14 +142,13 @@ fn complete_totals(
         Outcome::Amended(_)
             if !item.skipped_limits().is_empty() && item.log_position().is_none() =>
         {
-            let record =
-                &mut |event: TotalsEvent<'_>| service.deferred_writes().enqueue_event(event);
+            let record = &mut |event: TotalsEvent<'_>| deferred_writes.enqueue_event(event);
             emit_skipped_gaps(item, loaded, totals, service.now(), record);
         }
         Outcome::Amended(_) => {}
         _ => return,
     }
-    record_unbilled_gaps(service.deferred_writes(), item, loaded, scratch);
+    record_unbilled_gaps(deferred_writes, item, loaded, scratch);
 }
 
 /// Returns whether a shadow limit let units pass that did not fit, and so were not counted.
