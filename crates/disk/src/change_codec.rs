@@ -18,7 +18,6 @@ pub(crate) use encode::put_change;
 
 /// The maximum size of one change's payload. The frontends enforce much lower limits.
 pub(super) const CHANGE_BYTES_MAX: usize = 256 << 10;
-const LENGTH_BYTES: usize = size_of::<u32>();
 const KIND_BYTES: usize = size_of::<u16>();
 
 /// The kind numbers, which are part of the on-disk format. 9 is reserved for the [format

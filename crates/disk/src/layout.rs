@@ -21,7 +21,7 @@ use tollkeeper_engine::session::WINDOW;
 pub(super) use header::verify_header;
 pub use header::{LastApplied, SnapshotHeader};
 pub(super) use records::{
-    limit_kind, put_counter, put_limit, put_session, put_session_permits, put_window, read_limit,
+    put_counter, put_limit, put_session, put_session_permits, put_window, read_limit,
     section_kind_for,
 };
 pub use sections::{Section, SnapshotOutline, verify};

@@ -82,6 +82,16 @@ pub trait ByteReader<'a> {
     fn read_list<T>(&mut self, read_item: impl Fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {
         (0..self.read_u32()?).map(|_| read_item(self)).collect()
     }
+
+    /// Reads a `u64` count of at most `max`, and then that many items.
+    fn read_word_list<T, C: FromIterator<T>>(
+        &mut self,
+        max: usize,
+        read: fn(&mut Self) -> Option<T>,
+    ) -> Option<C> {
+        let count = self.read_u64().filter(|count| *count <= max as u64)?;
+        (0..count).map(|_| read(self)).collect()
+    }
 }
 
 impl<'a> ByteReader<'a> for &'a [u8] {

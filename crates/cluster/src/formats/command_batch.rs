@@ -390,7 +390,7 @@ fn decode_command(
     let begin = batch.charges.len();
     decode_charges(bytes, command.charges(), templates, &mut batch.charges)?;
     if let Command::Reservation { .. } = command {
-        let step = Step::read(&mut || bytes.try_get_u64_le().ok(), command.charges());
+        let step = Step::read(bytes, command.charges());
         let position = batch.commands.len() as u64;
         batch.steps.push(step.ok_or_else(|| malformed("the step of the command", position))?);
     }

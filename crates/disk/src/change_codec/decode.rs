@@ -16,8 +16,6 @@ use tollkeeper_policy::{
     SetCounter, SetCounters,
 };
 
-use crate::layout::limit_kind;
-
 use super::kind;
 use DecodeChangeError::Truncated;
 
@@ -226,8 +224,8 @@ fn read_counters(bytes: &mut &[u8]) -> Result<SetCounters, DecodeChangeError> {
 
 fn read_counter(bytes: &mut &[u8]) -> Result<SetCounter, DecodeChangeError> {
     let key = bytes.read_key().ok_or(Truncated)?;
-    let kind =
-        limit_kind(bytes.read_u8().ok_or(Truncated)?).ok_or(DecodeChangeError::UnknownLimitKind)?;
+    let kind = Kind::from_code(bytes.read_u8().ok_or(Truncated)?)
+        .ok_or(DecodeChangeError::UnknownLimitKind)?;
     let numbers = bytes.read_u64s().ok_or(Truncated)?;
     let quota = quota_from_words(kind, numbers).ok_or(DecodeChangeError::InvalidQuota)?;
 

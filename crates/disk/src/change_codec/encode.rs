@@ -18,13 +18,12 @@ use tollkeeper_policy::{
 use crate::chunks::{CHUNK_BYTES, LazyChunks, Sink};
 use crate::format::Format;
 
-use super::{KIND_BYTES, LENGTH_BYTES, kind};
+use super::{KIND_BYTES, kind};
 
 /// Encodes `change` as its kind followed by its payload.
 pub fn encode_change(change: &OperatorChange) -> Vec<u8> {
-    let mut out = vec![0; KIND_BYTES];
-    let kind = put_change(&mut out, change);
-    out[..KIND_BYTES].copy_from_slice(&kind.to_le_bytes());
+    let mut out = Vec::new();
+    put_with_kind(&mut out, |out| put_change(out, change));
     out
 }
 
@@ -35,13 +34,14 @@ pub fn put_framed_change(out: &mut Vec<u8>, change: &OperatorChange) {
 
 /// Appends a frame. `put` appends the payload and returns the kind.
 fn put_frame(out: &mut Vec<u8>, put: impl FnOnce(&mut Vec<u8>) -> u16) {
-    let start = out.len();
-    out.extend_from_slice(&[0; LENGTH_BYTES + KIND_BYTES]);
-    let kind = put(out);
+    out.write_bytes_with(|out| put_with_kind(out, put));
+}
 
-    let length = (out.len() - start - LENGTH_BYTES) as u32;
-    out[start..start + LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
-    out[start + LENGTH_BYTES..][..KIND_BYTES].copy_from_slice(&kind.to_le_bytes());
+fn put_with_kind(out: &mut Vec<u8>, put: impl FnOnce(&mut Vec<u8>) -> u16) {
+    let start = out.len();
+    out.write_u16(0);
+    let kind = put(out);
+    out[start..][..KIND_BYTES].copy_from_slice(&kind.to_le_bytes());
 }
 
 /// Encodes all overrides, identities and principals as the framed changes that recreate them.

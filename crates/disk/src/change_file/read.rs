@@ -112,14 +112,11 @@ impl RecordHeader {
         let zero = reader.read_u16()?;
         let length = reader.read_u32()?;
         let payload_checksum = reader.read_u32()?;
-        let number = reader.read_u64()?;
-        let time = Timestamp::from_nanos(reader.read_u64()?);
-        let wall = UtcTime::from_nanos(reader.read_u64()?);
-        let offset = reader.read_u64()?;
-        let synced_bytes = reader.read_u64()?;
+        let [number, time, wall, offset, synced_bytes] = reader.read_u64s()?;
 
         let is_record = header[..4] == RECORD_MAGIC && zero == 0;
-        let meta = ChangeMeta { number, time, wall };
+        let time = Timestamp::from_nanos(time);
+        let meta = ChangeMeta { number, time, wall: UtcTime::from_nanos(wall) };
         let payload_bytes = usize::try_from(length).ok()?;
         is_record.then_some(Self {
             kind,

@@ -170,7 +170,7 @@ pub(super) fn read_counter<'r>(
     let (key, state) = key.zip(state).ok_or(Truncated)?;
     let limit = LimitId(bytes.read_u16().ok_or(Truncated)?);
     let [kind, detail_high] = bytes.read_array().ok_or(Truncated)?;
-    let kind = limit_kind(kind).ok_or(CounterError::UnknownLimitKind)?;
+    let kind = Kind::from_code(kind).ok_or(CounterError::UnknownLimitKind)?;
     let detail = u32::from(detail_high) << 24 | bytes.read_u32().ok_or(Truncated)?;
     Ok(Counter { key, kind, limit, detail, state })
 }
@@ -183,7 +183,7 @@ fn read_ring<'r>(bytes: &mut &[u8], ring: &'r mut Ring) -> Result<Counter<'r>, C
     [ring.newest, ring.sub_ns] = bytes.read_u64s().ok_or(RingTruncated)?;
     ring.total = 0;
 
-    let kind = limit_kind(kind).ok_or(CounterError::UnknownLimitKind)?;
+    let kind = Kind::from_code(kind).ok_or(CounterError::UnknownLimitKind)?;
     if ![2, 4, 8].contains(&width) {
         return Err(CounterError::RingWidth);
     }
@@ -218,7 +218,7 @@ pub(crate) fn read_limit(bytes: &mut &[u8]) -> Option<LimitName> {
     let lengths = [bytes.read_u16()?, bytes.read_u16()?, bytes.read_u16()?];
     let read_text = |length: u16| String::from_utf8(bytes.read_slice(length.into())?.into()).ok();
     let [api, name, window] = lengths.map(read_text);
-    Some(LimitName { id, kind: limit_kind(kind)?, api: api?, name: name?, window: window? })
+    Some(LimitName { id, kind: Kind::from_code(kind)?, api: api?, name: name?, window: window? })
 }
 
 /// Reads a session without its permits, payers and retroactive charges, which have their own
@@ -244,19 +244,4 @@ pub(super) fn read_session_permit(bytes: &mut &[u8]) -> Option<([u64; 2], Issued
     let references = bytes.read_u32()?;
     let _padding = bytes.read_u32()?;
     Some((request, IssuedPermit { id, expires_at, references }))
-}
-
-pub(crate) fn limit_kind(number: u8) -> Option<Kind> {
-    [
-        Kind::Bucket,
-        Kind::Sliding,
-        Kind::Fixed,
-        Kind::Calendar,
-        Kind::Concurrent,
-        Kind::Level,
-        Kind::Cap,
-        Kind::Prepaid,
-    ]
-    .into_iter()
-    .find(|kind| *kind as u8 == number)
 }

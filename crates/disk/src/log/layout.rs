@@ -15,9 +15,9 @@
 //!   previous record's chain checksum, so it also proves the order of the records.
 
 use bytes::Bytes;
-use tollkeeper_engine::codec::ByteWriter;
+use tollkeeper_engine::codec::{ByteReader, ByteWriter};
 
-use crate::encoding::{checksum_mismatch, u32_at, u64_at};
+use crate::encoding::{HEADER_IS_COMPLETE, checksum_mismatch, u32_at, u64_at};
 
 use super::record::{Entry, Position, Record, Vote};
 use super::state::LogState;
@@ -416,9 +416,6 @@ fn verify(bytes: &[u8], magic: [u8; 8], magic_text: &str) -> Result<u32, HeaderE
 }
 
 fn position_at(bytes: &[u8], offset: usize) -> Position {
-    Position {
-        term: u64_at(bytes, offset),
-        node: u64_at(bytes, offset + 8),
-        index: u64_at(bytes, offset + 16),
-    }
+    let [term, node, index] = (&bytes[offset..]).read_u64s().expect(HEADER_IS_COMPLETE);
+    Position { term, node, index }
 }

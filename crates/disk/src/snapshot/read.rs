@@ -204,7 +204,7 @@ impl VerifiedSnapshot {
         let current_id =
             |old: LimitId| limits.get(usize::from(old.0)).copied().unwrap_or(LimitId::INLINE);
         self.read_each(SectionKind::ShareHolders, BadRecord::ShareHolders, |reader| {
-            saved.registry = ShareRegistry::read(&mut || reader.read_u64())?;
+            saved.registry = ShareRegistry::read(reader)?;
             saved.registry.renumber(current_id);
             Some(())
         })?;
@@ -241,8 +241,8 @@ impl VerifiedSnapshot {
         for kind in [SectionKind::Reservations, SectionKind::HoldReservations] {
             self.read_each(kind, BadRecord::Reservations, |reader| {
                 let mut reservation = match kind {
-                    SectionKind::Reservations => Reservation::read(&mut || reader.read_u64())?,
-                    _ => Reservation::read_with_holds(&mut || reader.read_u64())?,
+                    SectionKind::Reservations => Reservation::read(reader)?,
+                    _ => Reservation::read_with_holds(reader)?,
                 };
                 reservation.renumber(&current_id);
                 records += reservation.records();

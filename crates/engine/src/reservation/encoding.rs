@@ -10,7 +10,7 @@ use crate::billing::holds::{CustomerId, HoldId};
 use crate::charge::{
     CHARGES_MAX, ChainPosition, Charge, ChargeOn, CostSharing, Effect, LimitId, PastCharge,
 };
-use crate::key::Key;
+use crate::codec::ByteReader;
 use crate::permit::PermitId;
 use crate::quota::{Quota, UNITS_MAX};
 use crate::time::{Nanos, Timestamp};
@@ -23,7 +23,6 @@ use super::step::{METERS_MAX, ReservationId, ReservationTerms, Step, UnsettledAc
 use super::weights::{Weight, WeightedPart, Weights};
 
 type Writer<'a> = dyn FnMut(&[u64]) + 'a;
-type Reader<'a> = dyn FnMut() -> Option<u64> + 'a;
 
 /// Encodes an absent lease or window.
 const NONE: u64 = u64::MAX;
@@ -69,24 +68,25 @@ impl Step {
     }
 
     /// Decodes a step whose command has `charges` charges. Only `Reserve` may have any.
-    pub fn read(next: &mut Reader<'_>, charges: usize) -> Option<Self> {
-        Some(match (next()?, charges) {
+    pub fn read(bytes: &mut &[u8], charges: usize) -> Option<Self> {
+        Some(match (bytes.read_u64()?, charges) {
             (TAG_RESERVE, _) => Self::Reserve {
-                lease: decode_optional(next()?).map(Nanos::new),
-                amounts: read_list(next, METERS_MAX, read_amount)?,
-                terms: read_list(next, charges, read_terms)
-                    .filter(|terms| terms.len() == charges)?,
+                lease: decode_optional(bytes.read_u64()?).map(Nanos::new),
+                amounts: bytes.read_word_list(METERS_MAX, read_amount)?,
+                terms: bytes
+                    .read_word_list(charges, read_terms)
+                    .filter(|terms: &Vec<_>| terms.len() == charges)?,
             },
             (TAG_PROLONG, 0) => Self::Prolong {
-                lease: decode_optional(next()?).map(Nanos::new),
-                id: ReservationId(read_id(next)?),
-                totals: read_list(next, METERS_MAX, read_amount)?,
+                lease: decode_optional(bytes.read_u64()?).map(Nanos::new),
+                id: ReservationId(bytes.read_array()?),
+                totals: bytes.read_word_list(METERS_MAX, read_amount)?,
             },
             (TAG_SETTLE, 0) => Self::Settle {
-                id: ReservationId(read_id(next)?),
-                amounts: read_list(next, METERS_MAX, read_amount)?,
+                id: ReservationId(bytes.read_array()?),
+                amounts: bytes.read_word_list(METERS_MAX, read_amount)?,
             },
-            (TAG_CANCEL, 0) => Self::Cancel(ReservationId(read_id(next)?)),
+            (TAG_CANCEL, 0) => Self::Cancel(ReservationId(bytes.read_array()?)),
             _ => return None,
         })
     }
@@ -107,22 +107,22 @@ impl Reservation {
         }
     }
 
-    pub fn read_with_holds(next: &mut Reader<'_>) -> Option<Self> {
-        let reservation = Self::read(next)?;
-        Some(Self { holds: read_list(next, CHARGES_MAX, read_hold)?, ..reservation })
+    pub fn read_with_holds(bytes: &mut &[u8]) -> Option<Self> {
+        let reservation = Self::read(bytes)?;
+        Some(Self { holds: bytes.read_word_list(CHARGES_MAX, read_hold)?, ..reservation })
     }
 
     /// Decodes a reservation that has no holds.
-    pub fn read(next: &mut Reader<'_>) -> Option<Self> {
+    pub fn read(bytes: &mut &[u8]) -> Option<Self> {
         Some(Self {
-            id: ReservationId(read_id(next)?),
-            began_at: Timestamp::from_nanos(next()?),
-            due_at: Timestamp::from_nanos(next()?),
-            lease: Nanos::new(next()?),
-            has_expired: next()? != 0,
-            permit: read_list(next, 1, read_id)?.pop().map(PermitId),
-            amounts: read_list(next, METERS_MAX, read_amount)?,
-            parts: read_list(next, CHARGES_MAX, read_part)?,
+            id: ReservationId(bytes.read_array()?),
+            began_at: Timestamp::from_nanos(bytes.read_u64()?),
+            due_at: Timestamp::from_nanos(bytes.read_u64()?),
+            lease: Nanos::new(bytes.read_u64()?),
+            has_expired: bytes.read_u64()? != 0,
+            permit: bytes.read_word_list::<_, Vec<_>>(1, |id| id.read_array().map(PermitId))?.pop(),
+            amounts: bytes.read_word_list(METERS_MAX, read_amount)?,
+            parts: bytes.read_word_list(CHARGES_MAX, read_part)?,
             holds: Vec::new(),
             applied_set_serial: 0,
         })
@@ -136,13 +136,13 @@ fn write_hold(put: &mut Writer<'_>, hold: &Hold) {
     write_list(put, &hold.links, write_charge);
 }
 
-fn read_hold(next: &mut Reader<'_>) -> Option<Hold> {
+fn read_hold(bytes: &mut &[u8]) -> Option<Hold> {
     Some(Hold {
-        id: HoldId { customer: CustomerId(next()?), number: next()? },
-        reserved_at: next()?.try_into().ok()?,
-        has_admitted_totals: next()? != 0,
-        terms: read_terms(next)?,
-        links: read_list(next, CHARGES_MAX, read_charge)?,
+        id: HoldId { customer: CustomerId(bytes.read_u64()?), number: bytes.read_u64()? },
+        reserved_at: bytes.read_u64()?.try_into().ok()?,
+        has_admitted_totals: bytes.read_u64()? != 0,
+        terms: read_terms(bytes)?,
+        links: bytes.read_word_list(CHARGES_MAX, read_charge)?,
     })
 }
 
@@ -178,9 +178,9 @@ fn write_part(
     }
 }
 
-fn read_charge(next: &mut Reader<'_>) -> Option<Charge> {
+fn read_charge(bytes: &mut &[u8]) -> Option<Charge> {
     let [limit_low, limit_high, code, shadow, always, queues, position, chain] =
-        next()?.to_le_bytes();
+        bytes.read_array()?;
     let on = if position > 0 {
         ChargeOn::Chain(ChainPosition { chain, rank: position - 1, sharing: CostSharing::Split })
     } else if always != 0 {
@@ -191,39 +191,46 @@ fn read_charge(next: &mut Reader<'_>) -> Option<Charge> {
         ChargeOn::Allow
     };
     Some(Charge {
-        key: Key::from_words([next()?, next()?]),
-        quota: Quota::from_words(code, [next()?, next()?, next()?])?,
-        cost: decode_units(next()?)?,
+        key: bytes.read_key()?,
+        quota: Quota::from_words(code, bytes.read_u64s()?)?,
+        cost: decode_units(bytes.read_u64()?)?,
         limit: LimitId(u16::from_le_bytes([limit_low, limit_high])),
         effect: if shadow == 0 { Effect::Enforce } else { Effect::Shadow },
         on,
     })
 }
 
-fn read_part(next: &mut Reader<'_>) -> Option<ReservedPart> {
-    let charge = read_charge(next)?;
+fn read_part(bytes: &mut &[u8]) -> Option<ReservedPart> {
+    let charge = read_charge(bytes)?;
 
-    let terms = read_terms(next)?;
-    let refundable = read_list(next, REFUNDABLE_MAX, |next| {
-        let units = decode_units(next()?)?;
-        let at = Timestamp::from_nanos(next()?);
-        Some(PastCharge { units, at, window: decode_optional(next()?) })
+    let terms = read_terms(bytes)?;
+    let refundable = bytes.read_word_list(REFUNDABLE_MAX, |bytes| {
+        let units = decode_units(bytes.read_u64()?)?;
+        let at = Timestamp::from_nanos(bytes.read_u64()?);
+        Some(PastCharge { units, at, window: decode_optional(bytes.read_u64()?) })
     })?;
     let draws =
-        if charge.is_prepaid() { read_list(next, DRAWS_MAX, read_draw)? } else { Vec::new() };
+        if charge.is_prepaid() { bytes.read_word_list(DRAWS_MAX, read_draw)? } else { Vec::new() };
     Some(ReservedPart { charge, terms, refundable, draws })
 }
 
-fn read_draw(next: &mut Reader<'_>) -> Option<Draw> {
-    Some(Draw { grant: next()?.try_into().ok()?, units: decode_units(next()?)? })
+fn read_draw(bytes: &mut &[u8]) -> Option<Draw> {
+    Some(Draw {
+        grant: bytes.read_u64()?.try_into().ok()?,
+        units: decode_units(bytes.read_u64()?)?,
+    })
 }
 
 fn write_amount(put: &mut Writer<'_>, amount: &Amount) {
     put(&[amount.meter.0, amount.amount, amount.at_least]);
 }
 
-fn read_amount(next: &mut Reader<'_>) -> Option<Amount> {
-    Some(Amount { meter: Meter(next()?), amount: next()?, at_least: next()? })
+fn read_amount(bytes: &mut &[u8]) -> Option<Amount> {
+    Some(Amount {
+        meter: Meter(bytes.read_u64()?),
+        amount: bytes.read_u64()?,
+        at_least: bytes.read_u64()?,
+    })
 }
 
 fn write_terms(put: &mut Writer<'_>, terms: &ReservationTerms) {
@@ -237,8 +244,8 @@ fn write_terms(put: &mut Writer<'_>, terms: &ReservationTerms) {
     }
 }
 
-fn read_terms(next: &mut Reader<'_>) -> Option<ReservationTerms> {
-    let word = next()?;
+fn read_terms(bytes: &mut &[u8]) -> Option<ReservationTerms> {
+    let word = bytes.read_u64()?;
     let unsettled =
         if word & IS_RETURNED == 0 { UnsettledAction::Kept } else { UnsettledAction::Returned };
     let meter = (word >> METER_SHIFT) as u8;
@@ -246,7 +253,7 @@ fn read_terms(next: &mut Reader<'_>) -> Option<ReservationTerms> {
     let mut terms = ReservationTerms::plain(meter, each, unsettled);
 
     if word & HAS_WEIGHTS != 0 {
-        let parts = read_list(next, METERS_MAX, read_weight)?;
+        let parts: Vec<_> = bytes.read_word_list(METERS_MAX, read_weight)?;
         terms.weights = Weights::new(parts.clone());
         // Accept only the canonical form.
         if parts.is_empty() || terms.weights.parts() != parts.as_slice() {
@@ -260,8 +267,11 @@ fn write_weight(put: &mut Writer<'_>, part: &WeightedPart) {
     put(&[u64::from(part.meter), part.weight.0]);
 }
 
-fn read_weight(next: &mut Reader<'_>) -> Option<WeightedPart> {
-    Some(WeightedPart { meter: u8::try_from(next()?).ok()?, weight: Weight(next()?) })
+fn read_weight(bytes: &mut &[u8]) -> Option<WeightedPart> {
+    Some(WeightedPart {
+        meter: u8::try_from(bytes.read_u64()?).ok()?,
+        weight: Weight(bytes.read_u64()?),
+    })
 }
 
 fn write_list<T>(put: &mut Writer<'_>, list: &[T], write: fn(&mut Writer<'_>, &T)) {
@@ -269,19 +279,6 @@ fn write_list<T>(put: &mut Writer<'_>, list: &[T], write: fn(&mut Writer<'_>, &T
     for item in list {
         write(put, item);
     }
-}
-
-fn read_list<T>(
-    next: &mut Reader<'_>,
-    length_max: usize,
-    read: fn(&mut Reader<'_>) -> Option<T>,
-) -> Option<Vec<T>> {
-    let length = next().filter(|length| *length <= length_max as u64)?;
-    (0..length).map(|_| read(next)).collect()
-}
-
-fn read_id(next: &mut Reader<'_>) -> Option<[u8; 16]> {
-    Some(id_from_words([next()?, next()?]))
 }
 
 fn decode_units(word: u64) -> Option<u64> {

@@ -11,6 +11,7 @@ use proptest::test_runner::{Config, TestCaseResult, TestRunner};
 
 use crate::batch::{Command, CommandBatch, CommandDetails, Operands, Outcomes};
 use crate::charge::{Amend, LimitId};
+use crate::codec::ByteWriter;
 use crate::kinds::{Boundaries, Period};
 use crate::quota::{Align, Quota};
 use crate::state::{Capture, State, StateContents};
@@ -109,12 +110,12 @@ impl Node {
 
     /// Applies a step as a replica does, after encoding and decoding it.
     fn step(&mut self, step: &Step, id: Option<RequestId>) -> Option<Receipt> {
-        let (mut words, charges) = (Vec::<u64>::new(), self.charges);
+        let (mut words, charges) = (Vec::new(), self.charges);
         let charges = if matches!(step, Step::Reserve { .. }) { &charges[..] } else { &[] };
-        step.write(&mut |more| words.extend(more));
-        let mut words = words.into_iter();
-        let read = Step::read(&mut || words.next(), charges.len());
-        assert_eq!((read.as_ref(), words.next()), (Some(step), None));
+        step.write(&mut |more| words.write_u64s(more));
+        let mut words = &words[..];
+        let read = Step::read(&mut words, charges.len());
+        assert_eq!((read.as_ref(), words.first()), (Some(step), None));
         let command = Command::Reservation { charges: charges.len() as u16, id };
         self.apply(command, charges, read).receipt(0).cloned()
     }
@@ -152,14 +153,12 @@ impl Node {
 
     fn sweep_and_restart(&mut self) {
         self.state.table().sweep(&mut SweepCursor::default(), self.now(), 1000);
-        let mut words = Vec::<u64>::new();
-        self.state
-            .reservations()
-            .snapshot()
-            .iter()
-            .for_each(|saved_reservation| saved_reservation.write(&mut |more| words.extend(more)));
-        let mut words = words.into_iter();
-        let read = core::iter::from_fn(|| Reservation::read(&mut || words.next()).map(Arc::new));
+        let mut words = Vec::new();
+        self.state.reservations().snapshot().iter().for_each(|saved_reservation| {
+            saved_reservation.write(&mut |more| words.write_u64s(more))
+        });
+        let mut words = &words[..];
+        let read = core::iter::from_fn(|| Reservation::read(&mut words).map(Arc::new));
         let (Capture { counters, mut saved }, ()) = self.state.capture(|| ()).unwrap();
         drop(counters);
         saved.reservations = SavedReservations::default();

@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 
 use crate::batch::{CommandBatch, CommandDetails, Operands, Outcomes};
 use crate::charge::{Amend, Charge, LimitId};
+use crate::codec::ByteWriter;
 use crate::command::{Command, Outcome};
 use crate::decision::{Retry, Verdict};
 use crate::key::{Key, Seed};
@@ -339,8 +340,9 @@ fn a_ledger_is_read_as_it_was_written() {
     let registry = cluster.state.share_registry().clone();
     let words = registry.to_words().unwrap();
     let read = |words: &[u64]| {
-        let mut words = words.iter().copied();
-        ShareRegistry::read(&mut || words.next())
+        let mut bytes = Vec::new();
+        bytes.write_u64s(words);
+        ShareRegistry::read(&mut &bytes[..])
     };
     assert_eq!(read(&words), Some(registry));
     for at in 0..words.len() {

@@ -152,7 +152,7 @@ fn a_mass_expiry_takes_small_steps_and_loses_no_low_balance_event() {
 fn the_size_has_all_that_the_hash_reads() {
     let state = State::new(9, &SEED);
     let mut contents = state.empty_contents();
-    contents.saved.reservations.insert(Reservation::read(&mut || Some(0)).unwrap().into());
+    contents.saved.reservations.insert(Reservation::read(&mut &[0; 128][..]).unwrap().into());
     state.restore(contents);
     set_key(&state, b"a");
     set_key(&state, b"b");

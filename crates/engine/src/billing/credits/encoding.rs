@@ -223,9 +223,7 @@ fn read_grant(bytes: &mut &[u8]) -> Option<Grant> {
 }
 
 fn read_pruned(bytes: &mut &[u8]) -> Option<Breakdown> {
-    let used = bytes.read_u64()?;
-    let expired = bytes.read_u64()?;
-    let revoked = bytes.read_u64()?;
+    let [used, expired, revoked] = bytes.read_u64s()?;
     let granted = used.saturating_add(expired).saturating_add(revoked);
     Some(Breakdown { granted, used, expired, revoked, balance: 0 })
 }

@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 use proptest::prelude::*;
 
 use super::{Weight, WeightedPart, Weights};
+use crate::codec::ByteWriter;
 use crate::reservation::{Amount, Meter, ReservationTerms, Step, UnsettledAction};
 
 /// A weight as a numerator and a power of ten, an amount, and its minimum.
@@ -68,11 +69,11 @@ proptest! {
         let (weights, amounts) = build(&rows);
         let terms = ReservationTerms { meter: 0, unit_cost: 1 << 53, unsettled: UnsettledAction::Returned, weights };
         let step = Step::Reserve { amounts, terms: Vec::from([terms]), lease: None };
-        let mut words: Vec<u64> = Vec::new();
-        step.write(&mut |more| words.extend(more));
+        let mut words = Vec::new();
+        step.write(&mut |more| words.write_u64s(more));
 
-        let mut words = words.into_iter();
-        prop_assert_eq!(Step::read(&mut || words.next(), 1), Some(step));
+        let mut words = &words[..];
+        prop_assert_eq!(Step::read(&mut words, 1), Some(step));
     }
 }
 

@@ -6,7 +6,7 @@
 use alloc::vec::Vec;
 
 use crate::charge::LimitId;
-use crate::key::Key;
+use crate::codec::ByteReader;
 use crate::shares::share::{SHARE_MAX, Share};
 use crate::shares::step::{Lease, ShareHolderId, ShareHolderStep};
 use crate::shares::write_off::{WRITE_OFFS_MAX, WriteOff};
@@ -24,23 +24,12 @@ const NUMBER_MAX: u64 = 1 << 62;
 /// The bit of a units word that stores `is_paid_late`.
 const PAID_LATE: u64 = 1 << 63;
 
-type WordReader<'a> = &'a mut dyn FnMut() -> Option<u64>;
-
-fn read_number(next: WordReader<'_>) -> Option<u64> {
-    next().filter(|number| *number <= NUMBER_MAX)
+fn read_number(bytes: &mut &[u8]) -> Option<u64> {
+    bytes.read_u64().filter(|number| *number <= NUMBER_MAX)
 }
 
-fn read_time(next: WordReader<'_>) -> Option<Timestamp> {
-    read_number(next).map(Timestamp::from_nanos)
-}
-
-fn read_list<T, C: FromIterator<T>>(
-    next: WordReader<'_>,
-    max: usize,
-    item: impl Fn(WordReader<'_>) -> Option<T>,
-) -> Option<C> {
-    let count = next().filter(|count| *count <= max as u64)?;
-    (0..count).map(|_| item(next)).collect()
+fn read_time(bytes: &mut &[u8]) -> Option<Timestamp> {
+    read_number(bytes).map(Timestamp::from_nanos)
 }
 
 fn decode_limit(word: u64) -> Option<LimitId> {
@@ -111,8 +100,8 @@ impl ShareSuspension {
         [self.number, self.at.as_nanos()]
     }
 
-    fn read(next: WordReader<'_>) -> Option<Self> {
-        Some(Self { number: read_number(next)?, at: read_time(next)? })
+    fn read(bytes: &mut &[u8]) -> Option<Self> {
+        Some(Self { number: read_number(bytes)?, at: read_time(bytes)? })
     }
 }
 
@@ -137,18 +126,18 @@ impl QuotaShareHolder {
         }
     }
 
-    fn read(next: WordReader<'_>) -> Option<Self> {
+    fn read(bytes: &mut &[u8]) -> Option<Self> {
         Some(Self {
-            id: ShareHolderId(next()?),
-            node: next()?,
-            lease: Lease(Nanos::new(next()?)),
-            may_idle: next()? != 0,
-            last_sequence: next()?,
-            flushed_at: read_time(next)?,
-            has_flushed: next()? != 0,
-            confirmed_suspension: next()?,
-            shares: read_list(next, LIMITS_MAX, |next| {
-                let share = Share::from_words([next()?, next()?, next()?])?;
+            id: ShareHolderId(bytes.read_u64()?),
+            node: bytes.read_u64()?,
+            lease: Lease(Nanos::new(bytes.read_u64()?)),
+            may_idle: bytes.read_u64()? != 0,
+            last_sequence: bytes.read_u64()?,
+            flushed_at: read_time(bytes)?,
+            has_flushed: bytes.read_u64()? != 0,
+            confirmed_suspension: bytes.read_u64()?,
+            shares: bytes.read_word_list(LIMITS_MAX, |bytes| {
+                let share = Share::from_words(bytes.read_u64s()?)?;
                 Some((share.limit, share))
             })?,
         })
@@ -164,12 +153,12 @@ impl WriteOff {
         [units, at.time.as_nanos(), at.utc.as_nanos(), window_offset, lifetime.get()]
     }
 
-    fn read(next: WordReader<'_>) -> Option<Self> {
-        let (units, is_paid_late) = decode_units(next()?);
-        let time = read_time(next)?;
-        let utc = UtcTime::from_nanos(next()?);
-        let window_offset = next()?;
-        let lifetime = Nanos::new(read_number(next)?);
+    fn read(bytes: &mut &[u8]) -> Option<Self> {
+        let (units, is_paid_late) = decode_units(bytes.read_u64()?);
+        let time = read_time(bytes)?;
+        let utc = UtcTime::from_nanos(bytes.read_u64()?);
+        let window_offset = bytes.read_u64()?;
+        let lifetime = Nanos::new(read_number(bytes)?);
 
         let window_offset = WindowOffset {
             seconds: window_offset as u32,
@@ -218,24 +207,23 @@ impl ShareRegistry {
         Some(out)
     }
 
-    pub fn read(next: WordReader<'_>) -> Option<Self> {
+    pub fn read(bytes: &mut &[u8]) -> Option<Self> {
         Some(Self {
-            last_suspension: read_number(next)?,
-            written_off: next()?,
-            pruned_at: read_time(next)?,
-            dismissed_until: Timestamp::from_nanos(next()?),
-            pruned_suspension: ShareSuspension::read(next)?,
-            holders: read_list(next, SHARE_HOLDERS_MAX, QuotaShareHolder::read)?,
-            write_offs: read_list(next, LIMITS_MAX, |next| {
-                Some((
-                    decode_limit(next()?)?,
-                    read_list::<_, Vec<_>>(next, WRITE_OFFS_MAX, WriteOff::read)?,
-                ))
+            last_suspension: read_number(bytes)?,
+            written_off: bytes.read_u64()?,
+            pruned_at: read_time(bytes)?,
+            dismissed_until: Timestamp::from_nanos(bytes.read_u64()?),
+            pruned_suspension: ShareSuspension::read(bytes)?,
+            holders: bytes.read_word_list(SHARE_HOLDERS_MAX, QuotaShareHolder::read)?,
+            write_offs: bytes.read_word_list(LIMITS_MAX, |bytes| {
+                let limit = decode_limit(bytes.read_u64()?)?;
+                Some((limit, bytes.read_word_list(WRITE_OFFS_MAX, WriteOff::read)?))
             })?,
-            suspensions: read_list(next, SUSPENSIONS_MAX, |next| {
-                Some((Key::from_words([next()?, next()?]), ShareSuspension::read(next)?))
+            suspensions: bytes.read_word_list(SUSPENSIONS_MAX, |bytes| {
+                Some((bytes.read_key()?, ShareSuspension::read(bytes)?))
             })?,
-            losses: read_list(next, LOSSES_MAX, |next| Some((next()?, read_time(next)?)))?,
+            losses: bytes
+                .read_word_list(LOSSES_MAX, |bytes| Some((bytes.read_u64()?, read_time(bytes)?)))?,
         })
     }
 

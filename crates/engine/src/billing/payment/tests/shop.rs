@@ -15,6 +15,7 @@ use crate::billing::totals::{
     RetainedLimit, Series, SeriesId, UNLISTED_KEEP, Window, from_epoch_secs, to_epoch_secs,
 };
 use crate::charge::{Amend, ChainPosition, Charge, ChargeOn, CostSharing, Effect, LimitId};
+use crate::codec::ByteWriter;
 use crate::decision::{Retry, Verdict};
 use crate::key::{Key, Seed};
 use crate::kinds::{Boundaries, Period};
@@ -252,14 +253,14 @@ impl Shop {
         let mut reservations = SavedReservations::default();
         for reservation in saved.reservations.iter() {
             let mut words = Vec::new();
-            reservation.write(&mut |some| words.extend_from_slice(some));
-            let mut words = words.into_iter();
+            reservation.write(&mut |some| words.write_u64s(some));
+            let mut words = &words[..];
             let read = if reservation.has_holds() {
                 Reservation::read_with_holds
             } else {
                 Reservation::read
             };
-            reservations.insert(Arc::new(read(&mut || words.next()).unwrap()));
+            reservations.insert(Arc::new(read(&mut words).unwrap()));
         }
         saved.reservations = reservations;
 
