@@ -145,3 +145,24 @@ impl SnapshotWriter {
         written.await?.map_err(|error| io::Error::other(error.to_string()))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tollkeeper_engine::key::Seed;
+
+    use super::*;
+
+    #[test]
+    fn a_snapshot_shows_the_rules_version_under_which_it_was_taken() {
+        let state = State::new(9, &Seed::new([7; 16]));
+        for (apply_version, format) in [(1, 3), (6, 4), (7, 4), (8, 6), (9, 7), (10, 8)] {
+            let version = RulesVersion::for_apply_version(apply_version);
+            if version >= rules::WALL_TIME_STEPS {
+                state.enable_wall_time_steps(Now::default().time);
+            }
+            assert_eq!(format_for(version).number(), format);
+            let trailer = Format::parse_trailer(format_for(version).trailer());
+            assert_eq!(restored_rules_version(&state, trailer), version);
+        }
+    }
+}
