@@ -131,7 +131,7 @@ impl SharedRulesVersion {
     }
 
     pub(crate) fn set(&self, version: RulesVersion) {
-        // Nearly every entry repeats the version, and a store would evict it from the checks' caches.
+        // Nearly every entry repeats the version, and a store would evict it from CPU caches.
         if version != self.get() {
             self.0.store(version.0.into(), Ordering::Relaxed);
         }

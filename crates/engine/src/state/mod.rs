@@ -147,7 +147,7 @@ impl State {
     ///
     /// Below [`rules::BILLING`] the state follows `version`, also downwards. From there on its
     /// version only rises. Buckets are the exception: as in all releases, they follow `version`
-    /// even if a new leader's entry has a lower version than the state.
+    /// even if the state has a higher one.
     pub fn apply_rules_version(&self, version: RulesVersion) {
         let current = self.rules_version();
         let floor = if current >= rules::BILLING { current } else { rules::FIRST };

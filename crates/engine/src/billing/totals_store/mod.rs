@@ -65,7 +65,7 @@ const NOT_RETAINED: u64 = 0;
 pub struct Totals {
     /// The series id of each limit, or `NOT_RETAINED`, indexed by limit id.
     series_by_limit: Box<[AtomicU64]>,
-    /// Indexed by limit id. See [`Self::set_strict`].
+    /// Indexed by limit id. See `TotalsWriter::set_strict`.
     strict: Box<[AtomicBool]>,
     is_in_use: AtomicBool,
     rules_version: SharedRulesVersion,

@@ -1,7 +1,8 @@
 //! Creates the first total of a later link of a split chain.
 //!
 //! Most customers never reach the later links, so a check carries no name for them. When a link
-//! first pays, the other links of its chain supply the name, and show whether the customer is known.
+//! first pays, the other links of its chain supply the name, and show whether the customer is
+//! known.
 
 use alloc::vec::Vec;
 

@@ -14,8 +14,8 @@
 //! | set, clear, write-off | none | | |
 //!
 //! All these units pass through `add`, which chooses their `Destination`. For example,
-//! with the default `final_after` of 13 hours, a refund for Monday lowers Monday's total until 13:00
-//! on Tuesday. Monday is then *closed*, and the refund is *carried* to Tuesday's total.
+//! with the default `final_after` of 13 hours, a refund for Monday lowers Monday's total until
+//! 13:00 on Tuesday. Monday is then *closed*, and the refund is *carried* to Tuesday's total.
 //!
 //! A missing total is created, even for a refund. If there is no capacity for the total, nothing is
 //! posted, and the series records a gap.
