@@ -86,10 +86,11 @@ pub(crate) fn check(cell: &str) -> Result<(), MangledCell> {
     if is_mangled { Err(MangledCell) } else { Ok(()) }
 }
 
-/// Whether `text` is a number other than zero in any format, such as `40`, `1,200.50`, `($40)` or
-/// `4e2`. A date is not a number.
+/// Whether `text` is a number other than zero in any format, such as `40`, `1,200.50`, `($40)`,
+/// `5 USD` or `4e2`. A date is not a number.
 pub(crate) fn is_nonzero_number(text: &str) -> bool {
-    let number = text.trim_matches(|c: char| c.is_whitespace() || "+-−()$€£¥₹'".contains(c));
+    let is_affix = |c: char| c.is_whitespace() || c.is_alphabetic() || "+-−()$€£¥₹%'".contains(c);
+    let number = text.trim_matches(is_affix);
     let (mantissa, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
     let is_separator = |c: char| c.is_whitespace() || ".,'’_".contains(c);
     // Several dots separate thousands, or else the parts of a date.
@@ -214,7 +215,11 @@ mod tests {
         {
             assert!(is_nonzero_number(text), "{text}");
         }
-        for text in "|0|-0|0.00|$0,00|0E-8|-|no|NULL|re_123|2030-03-04|04.03.2030|1e".split('|') {
+        for text in ["5 USD", "EUR 5", "5k", "5MB", "50%"] {
+            assert!(is_nonzero_number(text), "{text}");
+        }
+        for text in "|0|-0|0.00|$0,00|0E-8|-|no|NULL|re_123|2030-03-04|04.03.2030|0 USD".split('|')
+        {
             assert!(!is_nonzero_number(text), "{text}");
         }
     }

@@ -145,6 +145,8 @@ fn split_time(text: &str) -> Option<(&str, Option<String>)> {
     };
     let zone = match zone.trim_start() {
         "UTC" | "GMT" => "Z",
+        // `9:00-10:00` is more probably a range of times than a time with an offset.
+        other if other.starts_with('-') && !minutes.contains(':') => return None,
         other => other,
     };
     Some((date, Some(format!("{hour:02}:{minutes}{seconds}{zone}"))))
@@ -227,7 +229,7 @@ mod tests {
     #[test]
     fn other_text_is_not_a_date() {
         let texts = "15|03-15|15 March|13:40|March 2030|47546|4 jui 2030|25/25/2030|soon|\
-            4 March 2030 13:00 PM|4 March 2030 BC|2030/03/04/05|4?3?2030";
+            4 March 2030 13:00 PM|4 March 2030 BC|2030/03/04 9:00-10:00|2030/03/04/05|4?3?2030";
         for text in texts.split('|') {
             assert_eq!(convert(text), Ok(None), "{text}");
         }
