@@ -20,8 +20,8 @@
 //! # Limits without `keep`
 //!
 //! A limit that has lost its `keep` counts no new usage, but refunds and late charges still correct
-//! its existing totals. A correction that finds no total leaves a gap, unless its window is unknown
-//! or it refunds a customer who has no totals at all.
+//! its existing totals, and are carried as usual if such a total is closed. A correction that finds
+//! no total leaves a gap, unless its window is unknown or it refunds a customer who has no totals.
 
 use crate::billing::totals::{Customer, TotalsPosting, Window, to_epoch_secs};
 use crate::charge::{Amend, Charge};

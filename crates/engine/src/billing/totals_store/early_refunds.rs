@@ -197,9 +197,9 @@ impl TotalsWriter {
                 continue;
             }
             let Some((paid, origins)) = self.paid_at(first, second) else { continue };
-            let has_capacity =
+            let has_quota_left =
                 origins.refunded > 0 && paid < saturating_signed(first.quota.limit());
-            if !has_capacity && origins.refunded_next == 0 {
+            if !has_quota_left && origins.refunded_next == 0 {
                 continue;
             }
 

@@ -17,7 +17,7 @@ impl TotalsWriter {
     /// Posts an amendment as release 0.3.0 does. A limit without `keep` takes no corrections, and
     /// only a refund can reach a window that its charge does not carry.
     ///
-    /// Payments need no such variant, because no entry below apply version 8 has any.
+    /// Payments need no such variant, because no entry has any before [`rules::BILLING`].
     pub(super) fn post_amendment_as_format_5(
         &self,
         charge: &Charge,

@@ -13,12 +13,17 @@
 //! | settlement of a hold | what the link pays | the reservation's first | `reservations` |
 //! | set, clear, write-off | none | | |
 //!
-//! All these units pass through `add`, which chooses their `Destination`. For example,
-//! with the default `final_after` of 13 hours, a refund for Monday lowers Monday's total until
-//! 13:00 on Tuesday. Monday is then *closed*, and the refund is *carried* to Tuesday's total.
+//! `add` chooses the `Destination` of the units, unless a check only extends its customer's current
+//! total. For example, with the default `final_after` of 13 hours, a refund for Monday lowers
+//! Monday's total until 13:00 on Tuesday. Monday is then *closed*, and the refund is *carried* to
+//! Tuesday's total.
 //!
-//! A missing total is created, even for a refund. If there is no capacity for the total, nothing is
-//! posted, and the series records a gap.
+//! `add` creates a missing total, even for a refund, except that a reservation returns no units to
+//! an erased total. If there is no capacity for the total, nothing is posted, and the series records
+//! a gap. `amendments` has the rules for a limit that has lost its `keep`.
+//!
+//! These are the current rules. `legacy` has those of release 0.3.0, and [`crate::rules`] says which
+//! release introduced each later rule.
 
 use crate::billing::totals::{
     Gap, GapCause, SeriesId, Span, TotalsPosting, Window, page_of, to_epoch_secs, units_of_check,
