@@ -125,13 +125,12 @@ fn change(bytes: &[u8]) {
 }
 
 fn batch(bytes: Bytes, refused: &[(u32, Refusal)]) {
-    let (mut found, mut again, mut out) =
-        (CommandBatch::default(), CommandBatch::default(), BytesMut::new());
+    let mut found = CommandBatch::default();
+    let mut again = CommandBatch::default();
     if decode_batch(bytes, &mut found).is_err() {
         return;
     }
-    encode_batch(&found, &mut out);
-    decode_batch(out.freeze(), &mut again).expect("what was written reads");
+    decode_batch(encode_batch(&found), &mut again).expect("what was written reads");
     assert_eq!(again.commands, found.commands);
     assert_eq!(again.steps, found.steps);
     assert_eq!(format!("{:?}", again.charges), format!("{:?}", found.charges));

@@ -10,7 +10,6 @@ use tollkeeper_engine::billing::totals::{
     RetainedLimit, SavedTotals, from_epoch_secs, to_epoch_secs,
 };
 use tollkeeper_engine::charge::{Amend, Charge, LimitId};
-use tollkeeper_engine::codec::ByteWriter;
 use tollkeeper_engine::key::{Key, Seed};
 use tollkeeper_engine::reservation::{Reservation, ReservationId, Step};
 use tollkeeper_engine::session::{RequestId, SavedSession};
@@ -159,7 +158,7 @@ fn exercise_reservation(state: &State, reservation: &Reservation, index: usize, 
 
     // An encoded reservation starts with its id.
     let mut bytes = Vec::new();
-    reservation.write(&mut |words| bytes.write_u64s(words));
+    reservation.write(&mut bytes);
     let id = ReservationId(*bytes.first_chunk().expect("a reservation has an id"));
     let step = match index {
         0 => Step::Settle { id, amounts: Vec::new() },

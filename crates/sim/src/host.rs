@@ -153,7 +153,9 @@ impl SimHost {
             session.completed.iter().for_each(|word| hash.update(*word));
         }
         for reservation in self.state().reservations().snapshot().iter() {
-            reservation.write(&mut |words| words.iter().for_each(|word| hash.update(*word)));
+            let mut bytes = Vec::new();
+            reservation.write(&mut bytes);
+            bytes.as_chunks().0.iter().for_each(|word| hash.update(u64::from_le_bytes(*word)));
         }
         hash.value()
     }

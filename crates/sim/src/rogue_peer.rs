@@ -177,15 +177,9 @@ impl TestCluster {
     }
 
     /// Forwards a proposal to the leader. `fill` writes its body.
-    fn forward(
-        &mut self,
-        from: NodeId,
-        id: ProposalId,
-        kind: u8,
-        fill: impl FnOnce(&mut BytesMut),
-    ) {
+    fn forward(&mut self, from: NodeId, id: ProposalId, kind: u8, fill: impl FnOnce(&mut Vec<u8>)) {
         let leader = self.leader();
-        let mut frame = BytesMut::new();
+        let mut frame = Vec::new();
         frame.put_u64_le(self.applied(leader).leader_id.term);
         frame.put_u64_le(0);
         frame.put_u32_le(1);

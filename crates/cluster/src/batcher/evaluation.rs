@@ -12,7 +12,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use bytes::BytesMut;
 use tokio::sync::oneshot;
 use tollkeeper_engine::batch::{ANY_POLICY, Command, CommandBatch};
 use tollkeeper_engine::state::State;
@@ -236,7 +235,5 @@ fn evaluate(
 }
 
 fn set_command(proposed: &mut ProposedBatch, command: Command, bytes: Vec<u8>) {
-    let mut body = BytesMut::new();
-    encode_batch(&CommandBatch::for_store(command, bytes), &mut body);
-    proposed.body = body.freeze();
+    proposed.body = encode_batch(&CommandBatch::for_store(command, bytes));
 }

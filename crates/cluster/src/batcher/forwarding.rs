@@ -2,7 +2,7 @@
 //!
 //! These frames are never stored, so their layout may change with the peer protocol version.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes};
 use tollkeeper_engine::time::UtcTime;
 
 use crate::formats::entry::{Action, EntryData, Malformed, ProposalId, ProposedBatch};
@@ -103,7 +103,7 @@ impl ForwardFrame {
 
     pub(super) fn encode(&self) -> Bytes {
         let bytes: usize = self.proposals.iter().map(|proposal| 1 + proposal.bytes()).sum();
-        let mut out = BytesMut::with_capacity(FRAME_HEADER_BYTES + bytes + FRAME_TRAILER_BYTES);
+        let mut out = Vec::with_capacity(FRAME_HEADER_BYTES + bytes + FRAME_TRAILER_BYTES);
         out.put_u64_le(self.term);
         out.put_u64_le(self.prev_sequence);
         out.put_u32_le(self.proposals.len() as u32);
@@ -124,7 +124,7 @@ impl ForwardFrame {
         }
         out.put_u8(if self.changes_may_overtake { CHANGES_MAY_OVERTAKE } else { 0 });
         out.put_u64_le(self.submitted_at.map_or(0, UtcTime::as_nanos));
-        out.freeze()
+        out.into()
     }
 
     pub(super) fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {

@@ -5,11 +5,12 @@
 
 use std::num::NonZeroU32;
 
-use bytes::{Buf, BufMut};
 use tollkeeper_engine::charge::Amend;
+use tollkeeper_engine::codec::{ByteReader, ByteWriter};
 use tollkeeper_engine::time::{Timestamp, UtcTime, WindowTime};
 
-use crate::formats::malformed::{Malformed, malformed, split_slice};
+use crate::formats::malformed::Malformed::{self, Truncated};
+use crate::formats::malformed::malformed;
 
 const KIND_ADD: u8 = 1;
 const KIND_SUBTRACT: u8 = 2;
@@ -35,15 +36,13 @@ pub(super) fn encode_amendment(amend: Amend, out: &mut Vec<u8>) {
         }
     };
 
-    out.put_u8(kind);
-    for word in words {
-        out.put_u64_le(*word);
-    }
+    out.push(kind);
+    out.write_u64s(words);
 }
 
 pub(super) fn decode_amendment(bytes: &mut &[u8]) -> Result<Amend, Malformed> {
-    let kind = split_slice(bytes, 1)?.get_u8();
-    let mut word = || split_slice(bytes, 8).map(|mut word| word.get_u64_le());
+    let kind = bytes.read_u8().ok_or(Truncated)?;
+    let mut word = || bytes.read_u64().ok_or(Truncated);
     let first_word = word()?;
 
     Ok(match kind {

@@ -8,11 +8,11 @@
 //! 70 bytes: the header (8), one template (32), and one record with a count of 100 (4) and its
 //! charge (26).
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use tollkeeper_engine::batch::{COMMANDS_MAX, Command, CommandBatch, Operands};
 use tollkeeper_engine::billing::totals::{TotalsEvent, from_epoch_secs, to_epoch_secs};
 use tollkeeper_engine::charge::{CHARGES_MAX, Charge};
-use tollkeeper_engine::key::Key;
+use tollkeeper_engine::codec::{ByteReader, ByteWriter};
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::quota::{Quota, UNITS_MAX};
 use tollkeeper_engine::reservation::Step;
@@ -23,7 +23,8 @@ use tollkeeper_engine::store::effects::EffectsRecord;
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 
 use crate::formats::amendment::{decode_amendment, encode_amendment};
-use crate::formats::malformed::{Malformed, malformed, split_slice};
+use crate::formats::malformed::Malformed::{self, Truncated};
+use crate::formats::malformed::malformed;
 use crate::formats::template::{
     TEMPLATE_BYTES, decode_template, encode_template, has_same_template,
 };
@@ -46,9 +47,6 @@ pub(crate) const CHARGE_BYTES: usize = 26;
 /// The session (8 bytes) and the sequence number (8).
 const NUMBERED_ID_BYTES: usize = 16;
 
-/// The step's code, then five words: the holder, the sequence number and the step's three operands.
-const SHARE_HOLDER_BYTES: usize = 1 + 5 * 8;
-
 pub(crate) const OP_CHECK: u8 = 1;
 pub(crate) const OP_AMEND: u8 = 2;
 pub(crate) const OP_RELEASE: u8 = 3;
@@ -68,9 +66,9 @@ pub(crate) const WITH_ID: u8 = 0x80;
 /// Set in an op if an idempotency key chosen by the caller follows.
 const WITH_IDEMPOTENCY_KEY: u8 = 0x40;
 
-/// Appends `batch` to `out`. Consecutive identical checks without an id, as for a hot key, fold
-/// into one record.
-pub fn encode_batch(batch: &CommandBatch, out: &mut BytesMut) {
+/// Encodes `batch`. Consecutive identical checks without an id, as for a hot key, fold into one
+/// record.
+pub fn encode_batch(batch: &CommandBatch) -> Bytes {
     let mut templates = Templates::default();
     let mut body = Vec::with_capacity(
         batch.commands.len() * (RECORD_HEADER_BYTES + NUMBERED_ID_BYTES)
@@ -100,25 +98,23 @@ pub fn encode_batch(batch: &CommandBatch, out: &mut BytesMut) {
             encode_charge(charge, templates.index_of(charge), &mut body);
         }
         if let Some(step) = step {
-            step.write(&mut |words| {
-                for word in words {
-                    body.put_u64_le(*word);
-                }
-            });
+            step.write(&mut body);
         } else if !payload.is_empty() {
-            body.put_slice(payload);
+            body.extend_from_slice(payload);
         }
     }
 
-    out.reserve(BODY_HEADER_BYTES + templates.0.len() * TEMPLATE_BYTES + body.len());
-    out.put_u32_le(records);
+    let mut out =
+        Vec::with_capacity(BODY_HEADER_BYTES + templates.0.len() * TEMPLATE_BYTES + body.len());
+    out.write_u32(records);
     // The cast cannot matter: a batch with more than 65,535 templates is too large to be proposed.
-    out.put_u16_le(templates.0.len() as u16);
-    out.put_u16_le(version_tag(batch).into());
+    out.write_u16(templates.0.len() as u16);
+    out.write_u16(version_tag(batch).into());
     for template in templates.0 {
-        out.put_slice(&encode_template(template));
+        encode_template(template, &mut out);
     }
-    out.put_slice(&body);
+    out.extend_from_slice(&body);
+    out.into()
 }
 
 /// The last record, if later checks can fold into it.
@@ -199,27 +195,26 @@ fn encode_command(command: &Command, out: &mut Vec<u8>) {
     match *command {
         Command::Amend { amend, .. } => encode_amendment(amend, out),
         Command::Release(permit) | Command::ReleaseOnClose { permit, .. } => {
-            out.put_slice(&permit.0)
+            out.extend_from_slice(&permit.0)
         }
         Command::Renew(id, lease) => {
-            out.put_slice(&id.0);
-            out.put_u64_le(lease.map_or(0, Nanos::get));
+            out.extend_from_slice(&id.0);
+            out.write_u64(lease.map_or(0, Nanos::get));
         }
-        Command::Effects { bytes } | Command::TotalsEvents { bytes } => out.put_u32_le(bytes),
+        Command::Effects { bytes } | Command::TotalsEvents { bytes } => out.write_u32(bytes),
         Command::Call { bytes, bytes_max } | Command::Evaluate { bytes, bytes_max } => {
-            out.put_u64_le(bytes_max);
-            out.put_u32_le(bytes);
+            out.write_u64(bytes_max);
+            out.write_u32(bytes);
         }
-        Command::OpenSession { owner } => out.put_u64_le(owner),
+        Command::OpenSession { owner } => out.write_u64(owner),
         Command::ShareHolder { holder, sequence: number, step, .. } => {
-            let (code, [first, second, third]) = step.to_words();
-            out.put_u8(code);
-            for word in [holder.0, number, first, second, third] {
-                out.put_u64_le(word);
-            }
+            let (code, operands) = step.to_words();
+            out.push(code);
+            out.write_u64s(&[holder.0, number]);
+            out.write_u64s(&operands);
         }
         Command::Check { .. } | Command::Reservation { .. } => {}
-        Command::Revoke { is_replay, .. } => out.put_u8(is_replay.into()),
+        Command::Revoke { is_replay, .. } => out.push(is_replay.into()),
     }
 }
 
@@ -246,22 +241,14 @@ fn decode_id(op: u8, bytes: &mut &[u8]) -> Result<Option<RequestId>, Malformed> 
 
 #[inline(always)]
 fn decode_numbered_id(bytes: &mut &[u8]) -> Result<RequestId, Malformed> {
-    let id = split_slice(bytes, NUMBERED_ID_BYTES)?;
-    Ok(RequestId::Numbered { session: word_at(id, 0), sequence: word_at(id, 8) })
-}
-
-/// Reads a little-endian word. The caller must have checked the length.
-#[inline(always)]
-fn word_at(bytes: &[u8], offset: usize) -> u64 {
-    u64::from_le_bytes(*bytes[offset..].first_chunk().expect("the length was checked"))
+    let [session, sequence] = bytes.read_u64s().ok_or(Truncated)?;
+    Ok(RequestId::Numbered { session, sequence })
 }
 
 /// Returns the number of templates in an encoded batch, or 0 if its header is truncated.
 #[inline]
 fn template_count(batch: &[u8]) -> usize {
-    batch
-        .get(TEMPLATE_COUNT_OFFSET..TEMPLATE_COUNT_OFFSET + 2)
-        .map_or(0, |mut count| usize::from(count.get_u16_le()))
+    batch.get(TEMPLATE_COUNT_OFFSET..).and_then(|mut count| count.read_u16()).map_or(0, usize::from)
 }
 
 /// Returns whether an encoded batch comes from a share holder. The leader never refuses such a
@@ -274,7 +261,7 @@ pub(crate) fn is_from_share_holder(batch: &[u8]) -> bool {
 pub(crate) fn templates(batch: &[u8]) -> impl Iterator<Item = Charge> {
     let after_header = batch.get(BODY_HEADER_BYTES..).unwrap_or_default();
     let templates = after_header.chunks_exact(TEMPLATE_BYTES).take(template_count(batch));
-    templates.filter_map(|template| decode_template(template).ok())
+    templates.filter_map(|mut template| decode_template(&mut template).ok())
 }
 
 /// Returns whether an encoded batch names a calendar window that it must not be charged to at `now`.
@@ -304,13 +291,11 @@ pub fn decode_batch(bytes: Bytes, batch: &mut CommandBatch) -> Result<(), Malfor
     let mut bytes = &bytes[..];
     batch.clear();
 
-    let mut header = split_slice(&mut bytes, BODY_HEADER_BYTES)?;
-    let records = header.get_u32_le();
-    let templates = header.get_u16_le();
-    let tag = header.get_u16_le();
-    let templates: Vec<Charge> = (0..templates)
-        .map(|_| decode_template(split_slice(&mut bytes, TEMPLATE_BYTES)?))
-        .collect::<Result<_, _>>()?;
+    let records = bytes.read_u32().ok_or(Truncated)?;
+    let templates = bytes.read_u16().ok_or(Truncated)?;
+    let tag = bytes.read_u16().ok_or(Truncated)?;
+    let templates: Vec<Charge> =
+        (0..templates).map(|_| decode_template(&mut bytes)).collect::<Result<_, _>>()?;
 
     for _ in 0..records {
         match *bytes {
@@ -342,10 +327,8 @@ fn decode_command(
     templates: &[Charge],
     batch: &mut CommandBatch,
 ) -> Result<(), Malformed> {
-    let mut header = split_slice(bytes, RECORD_HEADER_BYTES)?;
-    let op = header.get_u8();
-    let charges = header.get_u8();
-    let count = header.get_u16_le();
+    let [op, charges] = bytes.read_array().ok_or(Truncated)?;
+    let count = bytes.read_u16().ok_or(Truncated)?;
     let id = decode_id(op, bytes)?;
     if usize::from(charges) > CHARGES_MAX {
         return Err(malformed("the number of charges", charges));
@@ -356,22 +339,19 @@ fn decode_command(
         OP_CHECK => Command::Check { charges, id },
         OP_AMEND => Command::Amend { charges, amend: decode_amendment(bytes)?, id },
         OP_REVOKE if let Some(RequestId::Key(id)) = id => {
-            Command::Revoke { charges, id, is_replay: split_slice(bytes, 1)?.get_u8() != 0 }
+            Command::Revoke { charges, id, is_replay: bytes.read_u8().ok_or(Truncated)? != 0 }
         }
         OP_RESERVATION if count == 1 => Command::Reservation { charges, id },
         OP_RELEASE => Command::release_on_close(decode_permit(bytes)?, id),
         OP_RENEW => {
             let permit = decode_permit(bytes)?;
-            let lease = split_slice(bytes, 8)?.get_u64_le();
+            let lease = bytes.read_u64().ok_or(Truncated)?;
             Command::Renew(permit, (lease != 0).then(|| Nanos::new(lease)))
         }
         OP_SHARE_HOLDER if count == 1 && id.is_none() => {
-            let mut fields = split_slice(bytes, SHARE_HOLDER_BYTES)?;
-            let code = fields.get_u8();
-            let share_holder = fields.get_u64_le();
-            let sequence = fields.get_u64_le();
-            let words = [fields.get_u64_le(), fields.get_u64_le(), fields.get_u64_le()];
-            let step = ShareHolderStep::from_words(code, words);
+            let code = bytes.read_u8().ok_or(Truncated)?;
+            let [share_holder, sequence] = bytes.read_u64s().ok_or(Truncated)?;
+            let step = ShareHolderStep::from_words(code, bytes.read_u64s().ok_or(Truncated)?);
             let step = step.ok_or_else(|| malformed("the step of a share holder", code))?;
             Command::ShareHolder { charges, holder: ShareHolderId(share_holder), sequence, step }
         }
@@ -379,7 +359,7 @@ fn decode_command(
             decode_redis_command(op, bytes, &mut batch.payload)?
         }
         OP_TOTALS_EVENTS if count == 1 => decode_totals_events(bytes, &mut batch.payload)?,
-        OP_OPEN_SESSION => Command::OpenSession { owner: split_slice(bytes, 8)?.get_u64_le() },
+        OP_OPEN_SESSION => Command::OpenSession { owner: bytes.read_u64().ok_or(Truncated)? },
         other => return Err(malformed("the op of a command", other)),
     };
 
@@ -412,10 +392,12 @@ fn decode_charges(
     templates: &[Charge],
     charges: &mut Vec<Charge>,
 ) -> Result<(), Malformed> {
-    for charge in split_slice(bytes, count * CHARGE_BYTES)?.as_chunks::<CHARGE_BYTES>().0 {
-        let key = Key::from_words([word_at(charge, 0), word_at(charge, 8)]);
-        let cost = word_at(charge, 16);
-        let index = u16::from_le_bytes([charge[24], charge[25]]);
+    let encoded = bytes.read_slice(count * CHARGE_BYTES).ok_or(Truncated)?;
+    // Chunks of a known size need no further bounds checks.
+    for mut fields in encoded.as_chunks::<CHARGE_BYTES>().0.iter().map(|charge| &charge[..]) {
+        let key = fields.read_key().ok_or(Truncated)?;
+        let cost = fields.read_u64().ok_or(Truncated)?;
+        let index = fields.read_u16().ok_or(Truncated)?;
         if cost > UNITS_MAX {
             return Err(malformed("a cost", cost));
         }
@@ -435,9 +417,9 @@ fn decode_redis_command(
 ) -> Result<Command, Malformed> {
     debug_assert!((OP_CALL..=OP_EFFECTS).contains(&op), "the op is one of the store");
 
-    let bytes_max = if op == OP_EFFECTS { 0 } else { split_slice(bytes, 8)?.get_u64_le() };
-    let length = split_slice(bytes, 4)?.get_u32_le();
-    let mut calls = split_slice(bytes, length as usize)?;
+    let bytes_max = if op == OP_EFFECTS { 0 } else { bytes.read_u64().ok_or(Truncated)? };
+    let mut calls = bytes.read_bytes().ok_or(Truncated)?;
+    let length = calls.len() as u32;
     batch_calls.extend_from_slice(calls);
 
     match op {
@@ -462,8 +444,8 @@ fn decode_totals_events(
     bytes: &mut &[u8],
     batch_calls: &mut Vec<u8>,
 ) -> Result<Command, Malformed> {
-    let length = split_slice(bytes, 4)?.get_u32_le();
-    let mut events = split_slice(bytes, length as usize)?;
+    let mut events = bytes.read_bytes().ok_or(Truncated)?;
+    let length = events.len() as u32;
     batch_calls.extend_from_slice(events);
 
     while let Some(&kind) = events.first() {
@@ -474,17 +456,15 @@ fn decode_totals_events(
 }
 
 fn decode_permit(bytes: &mut &[u8]) -> Result<PermitId, Malformed> {
-    let mut id = [0; 16];
-    split_slice(bytes, 16)?.copy_to_slice(&mut id);
-    Ok(PermitId(id))
+    bytes.read_array().map(PermitId).ok_or(Truncated)
 }
 
 /// Skips over the records of an encoded batch. Returns `None` if a record is truncated, is not a
 /// check, or has an idempotency key chosen by the caller.
 #[inline]
 pub(super) fn skip_checks(mut body: &[u8]) -> Option<()> {
-    let records = body.try_get_u32_le().ok()?;
-    let templates = body.try_get_u16_le().ok()?;
+    let records = body.read_u32()?;
+    let templates = body.read_u16()?;
     body = body.get(VERSION_TAG_BYTES + usize::from(templates) * TEMPLATE_BYTES..)?;
 
     for _ in 0..records {

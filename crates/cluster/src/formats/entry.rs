@@ -7,13 +7,15 @@
 //! Every node reads every entry, possibly years after it was written. The layout therefore depends
 //! on no serialization library, and the meaning of a byte changes only with the format number.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use tollkeeper_engine::batch::{ANY_POLICY, COMMANDS_MAX};
 use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::codec::{ByteReader, ByteWriter};
 use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
 
 use crate::formats::command_batch::skip_checks;
+use crate::formats::malformed::Malformed::Truncated;
 use crate::formats::malformed::{malformed, split_bytes};
 use crate::formats::versions::{APPLY_VERSION_MAX, apply_version_for_tag};
 
@@ -126,14 +128,14 @@ pub(crate) const TOO_NEW: u64 = u64::MAX - 1;
 
 /// Reads a time and checks its range. Time never moves backwards, so one absurd value would be
 /// permanent.
-fn read_time(header: &mut Bytes, field: &'static str) -> Result<u64, Malformed> {
-    let nanos = header.get_u64_le();
+fn read_time(header: &mut &[u8], field: &'static str) -> Result<u64, Malformed> {
+    let nanos = header.read_u64().ok_or(Truncated)?;
     if nanos > TIME_NANOS_MAX { Err(malformed(field, nanos)) } else { Ok(nanos) }
 }
 
 impl EntryData {
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(HEADER_BYTES + self.action.bytes());
+        let mut out = Vec::with_capacity(HEADER_BYTES + self.action.bytes());
         let (kind, parts) = match &self.action {
             Action::Batches(batches) => (KIND_BATCHES, batches.len() as u32),
             Action::Fence => (KIND_FENCE, 0),
@@ -143,11 +145,11 @@ impl EntryData {
             Action::SetClock(_) => (KIND_SET_CLOCK, 0),
         };
 
-        out.put_slice(&[FORMAT, self.apply_version, kind, 0]);
-        out.put_u32_le(parts);
-        out.put_u64_le(self.now.time.as_nanos());
-        out.put_u64_le(self.now.utc.as_nanos());
-        out.put_u64_le(if let Action::SetClock(to) = self.action { to.as_nanos() } else { 0 });
+        out.extend_from_slice(&[FORMAT, self.apply_version, kind, 0]);
+        out.write_u32(parts);
+        out.write_u64(self.now.time.as_nanos());
+        out.write_u64(self.now.utc.as_nanos());
+        out.write_u64(if let Action::SetClock(to) = self.action { to.as_nanos() } else { 0 });
 
         match &self.action {
             Action::Batches(batches) => {
@@ -157,11 +159,11 @@ impl EntryData {
             }
             Action::Change { id, change } => {
                 id.encode(&mut out);
-                out.put_slice(change);
+                out.extend_from_slice(change);
             }
             Action::Fence | Action::Checksum | Action::WindowOffset(_) | Action::SetClock(_) => {}
         }
-        out.freeze()
+        out.into()
     }
 
     /// Checks that this build can apply the entry.
@@ -180,12 +182,9 @@ impl EntryData {
     pub fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
         Self::check_version(&bytes)?;
 
-        let mut header = split_bytes(&mut bytes, HEADER_BYTES)?;
-        header.advance(1);
-        let apply_version = header.get_u8();
-        let kind = header.get_u8();
-        header.advance(1);
-        let parts = header.get_u32_le() as usize;
+        let mut header = &split_bytes(&mut bytes, HEADER_BYTES)?[..];
+        let [_format, apply_version, kind, _] = header.read_array().ok_or(Truncated)?;
+        let parts = header.read_u32().ok_or(Truncated)? as usize;
         let time = Timestamp::from_nanos(read_time(&mut header, "cluster time")?);
         let now = Now::new(time, UtcTime::from_nanos(read_time(&mut header, "wall time")?));
 
@@ -252,16 +251,15 @@ impl Action {
 impl ProposalId {
     const BYTES: usize = 24;
 
-    pub fn encode(&self, out: &mut BytesMut) {
-        out.put_u64_le(self.node);
-        out.put_u64_le(self.incarnation);
-        out.put_u64_le(self.sequence);
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.write_u64s(&[self.node, self.incarnation, self.sequence]);
     }
 
     /// Consumes an id from the front of `bytes`.
     pub fn decode(bytes: &mut Bytes) -> Result<Self, Malformed> {
-        let mut id = split_bytes(bytes, Self::BYTES)?;
-        Ok(Self { node: id.get_u64_le(), incarnation: id.get_u64_le(), sequence: id.get_u64_le() })
+        let mut id = &split_bytes(bytes, Self::BYTES)?[..];
+        let [node, incarnation, sequence] = id.read_u64s().ok_or(Truncated)?;
+        Ok(Self { node, incarnation, sequence })
     }
 }
 
@@ -273,7 +271,7 @@ impl ProposedBatch {
 
     /// Returns the number of records in the body. A run of identical checks is one record.
     pub(crate) fn record_count(&self) -> usize {
-        self.body.first_chunk().map_or(0, |count| u32::from_le_bytes(*count) as usize)
+        self.body.as_ref().read_u32().map_or(0, |count| count as usize)
     }
 
     /// Returns the apply version that a node needs in order to apply the batch, or to skip it.
@@ -285,11 +283,11 @@ impl ProposedBatch {
         apply_version_for_tag(version_tag)
     }
 
-    pub fn encode(&self, out: &mut BytesMut) {
+    pub fn encode(&self, out: &mut Vec<u8>) {
         self.id.encode(out);
-        out.put_u64_le(self.policy);
-        out.put_u32_le(self.body.len() as u32);
-        out.put_u32_le(self.refused.len() as u32);
+        out.write_u64(self.policy);
+        out.write_u32(self.body.len() as u32);
+        out.write_u32(self.refused.len() as u32);
 
         for (position, refusal) in &self.refused {
             // `TableFull` is the only reason for which the leader refuses a command.
@@ -297,20 +295,20 @@ impl ProposedBatch {
                 Refusal::TableFull { limit, keys_max } => (limit, keys_max),
                 _ => (None, 0),
             };
-            out.put_u32_le(*position);
-            out.put_u32_le(limit.map_or(u32::MAX, |limit| u32::from(limit.0)));
-            out.put_u64_le(keys_max);
+            out.write_u32(*position);
+            out.write_u32(limit.map_or(u32::MAX, |limit| u32::from(limit.0)));
+            out.write_u64(keys_max);
         }
-        out.put_slice(&self.body);
+        out.extend_from_slice(&self.body);
     }
 
     /// Consumes a batch from the front of `bytes`, leaving its body encoded.
     pub fn decode(bytes: &mut Bytes) -> Result<Self, Malformed> {
         let id = ProposalId::decode(bytes)?;
-        let mut header = split_bytes(bytes, BATCH_HEADER_BYTES - ProposalId::BYTES)?;
-        let policy = header.get_u64_le();
-        let body_bytes = header.get_u32_le() as usize;
-        let refused = header.get_u32_le() as usize;
+        let mut header = &split_bytes(bytes, BATCH_HEADER_BYTES - ProposalId::BYTES)?[..];
+        let policy = header.read_u64().ok_or(Truncated)?;
+        let body_bytes = header.read_u32().ok_or(Truncated)? as usize;
+        let refused = header.read_u32().ok_or(Truncated)? as usize;
 
         let body_bytes_max = if policy == ANY_POLICY { ENTRY_BYTES_MAX } else { BATCH_BYTES_MAX };
         if body_bytes > body_bytes_max {
@@ -321,14 +319,13 @@ impl ProposedBatch {
             return Err(malformed("the number of refused commands", refused as u64));
         }
 
-        let mut records = split_bytes(bytes, refused * REFUSAL_BYTES)?;
+        let mut records = &split_bytes(bytes, refused * REFUSAL_BYTES)?[..];
         let refused = (0..refused).map(|_| {
-            let position = records.get_u32_le();
-            let limit = records.get_u32_le();
-            let limit = u16::try_from(limit).ok().map(LimitId);
-            (position, Refusal::TableFull { limit, keys_max: records.get_u64_le() })
+            let position = records.read_u32()?;
+            let limit = u16::try_from(records.read_u32()?).ok().map(LimitId);
+            Some((position, Refusal::TableFull { limit, keys_max: records.read_u64()? }))
         });
-        let refused = refused.collect();
+        let refused = refused.collect::<Option<_>>().ok_or(Truncated)?;
         let body = split_bytes(bytes, body_bytes)?;
         Ok(Self { id, policy, refused, body, callers: 1, submitted_at: None })
     }

@@ -1,4 +1,4 @@
-//! The error for undecodable entries, and bounds-checked reads that return it.
+//! The error for undecodable entries, and a bounds-checked split that returns it.
 
 use bytes::Bytes;
 
@@ -33,10 +33,4 @@ pub(crate) fn malformed(field: &'static str, found: impl Into<u64>) -> Malformed
 
 pub(crate) fn split_bytes(bytes: &mut Bytes, count: usize) -> Result<Bytes, Malformed> {
     if bytes.len() < count { Err(Malformed::Truncated) } else { Ok(bytes.split_to(count)) }
-}
-
-/// Like [`split_bytes`], but avoids the two atomic reference count updates that splitting a `Bytes`
-/// costs.
-pub(super) fn split_slice<'b>(bytes: &mut &'b [u8], count: usize) -> Result<&'b [u8], Malformed> {
-    bytes.split_off(..count).ok_or(Malformed::Truncated)
 }

@@ -3,7 +3,7 @@
 //! The file holds a magic tag, then each batch's length and its encoding as in the log, and finally
 //! a CRC-32C of everything before it.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use tollkeeper_engine::batch::CommandBatch;
 use tollkeeper_engine::codec::{ByteReader, ByteWriter};
 
@@ -14,9 +14,7 @@ const TAG: &[u8] = b"TOLLGRP1";
 pub fn encode(batches: &[CommandBatch]) -> Vec<u8> {
     let mut file = TAG.to_vec();
     for batch in batches {
-        let mut bytes = BytesMut::new();
-        encode_batch(batch, &mut bytes);
-        file.write_bytes(&bytes);
+        file.write_bytes(&encode_batch(batch));
     }
     file.write_u32(crc32c::crc32c(&file));
     file

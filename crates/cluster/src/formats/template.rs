@@ -9,15 +9,16 @@
 //! | 4 | 4 | the fields of a [`ChainPosition`], or else the maximum delay in milliseconds |
 //! | 8 | 24 | the quota's three parameters |
 
-use bytes::Buf;
 use tollkeeper_engine::chain::LINKS_MAX;
 use tollkeeper_engine::charge::{ChainPosition, Charge, ChargeOn, CostSharing, Effect, LimitId};
+use tollkeeper_engine::codec::{ByteReader, ByteWriter};
 use tollkeeper_engine::delay::MaxDelay;
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::time::Nanos;
 
-use crate::formats::malformed::{Malformed, malformed};
+use crate::formats::malformed::Malformed::{self, Truncated};
+use crate::formats::malformed::malformed;
 
 pub(crate) const TEMPLATE_BYTES: usize = 32;
 
@@ -41,7 +42,7 @@ pub(super) fn has_same_template(first: &Charge, second: &Charge) -> bool {
         && first.quota == second.quota
 }
 
-pub(super) fn encode_template(charge: &Charge) -> [u8; TEMPLATE_BYTES] {
+pub(super) fn encode_template(charge: &Charge, out: &mut Vec<u8>) {
     let (code, words) = charge.quota.to_words();
     let shadow = if charge.effect == Effect::Shadow { SHADOW } else { 0 };
     let on = match charge.on {
@@ -54,30 +55,23 @@ pub(super) fn encode_template(charge: &Charge) -> [u8; TEMPLATE_BYTES] {
         ChargeOn::Chain(_) => ON_CHAIN,
     };
 
-    let mut template = [0; TEMPLATE_BYTES];
-    template[0] = code;
-    template[1] = shadow | on;
-    template[2..4].copy_from_slice(&charge.limit.0.to_le_bytes());
-    template[4..8].copy_from_slice(&match charge.on {
+    out.extend([code, shadow | on]);
+    out.write_u16(charge.limit.0);
+    out.extend(match charge.on {
         ChargeOn::Chain(ChainPosition { chain, rank, sharing }) => [chain, rank, sharing as u8, 0],
         on => on.max_delay().millis().to_le_bytes(),
     });
-    for (word, to) in words.iter().zip(template[8..].chunks_exact_mut(8)) {
-        to.copy_from_slice(&word.to_le_bytes());
-    }
-    template
+    out.write_u64s(&words);
 }
 
-/// Returns a charge whose key and cost the caller must fill in. `template` must have
-/// `TEMPLATE_BYTES` bytes.
+/// Returns a charge whose key and cost the caller must fill in.
 #[inline]
-pub(super) fn decode_template(mut template: &[u8]) -> Result<Charge, Malformed> {
-    let code = template.get_u8();
-    let flags = template.get_u8();
-    let limit = LimitId(template.get_u16_le());
-    let position_or_delay = template.get_u32_le();
+pub(super) fn decode_template(bytes: &mut &[u8]) -> Result<Charge, Malformed> {
+    let [code, flags] = bytes.read_array().ok_or(Truncated)?;
+    let limit = LimitId(bytes.read_u16().ok_or(Truncated)?);
+    let position_or_delay = bytes.read_u32().ok_or(Truncated)?;
     let [chain, rank, sharing, _] = position_or_delay.to_le_bytes();
-    let words = [template.get_u64_le(), template.get_u64_le(), template.get_u64_le()];
+    let words = bytes.read_u64s().ok_or(Truncated)?;
 
     let quota = Quota::from_words(code, words);
     let quota = quota.ok_or_else(|| malformed("the kind or a parameter of a quota", code))?;

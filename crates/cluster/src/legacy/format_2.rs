@@ -4,15 +4,17 @@
 
 use std::io;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use tollkeeper_disk::log::Entry;
+use tollkeeper_engine::codec::{ByteReader, ByteWriter};
 use tollkeeper_engine::session::NO_OWNER;
 
 use crate::formats::command_batch::{
     CHARGE_BYTES, OP_AMEND, OP_CHECK, OP_OPEN_SESSION, OP_RELEASE, OP_RENEW, WITH_ID,
 };
 use crate::formats::entry::{Action, EntryData, Malformed};
-use crate::formats::malformed::{malformed, split_bytes};
+use crate::formats::malformed::Malformed::Truncated;
+use crate::formats::malformed::malformed;
 use crate::formats::template::TEMPLATE_BYTES;
 use crate::storage::log_store::NORMAL;
 use crate::storage::section::{ClusterSection, decode_cluster_section, encode_cluster_section};
@@ -28,7 +30,7 @@ pub fn upgrade_entry(entry: Entry, host: impl FnOnce(&mut Action)) -> Entry {
 
     if let Action::Batches(batches) = &mut data.action {
         for batch in batches {
-            if let Ok(body) = add_owners(batch.body.clone()) {
+            if let Ok(body) = add_owners(&batch.body) {
                 batch.body = body;
             }
         }
@@ -55,18 +57,16 @@ pub fn host_bytes(section: &[u8]) -> io::Result<&[u8]> {
 }
 
 /// Adds the owner field, which format 2 lacks, to each command in a batch that opens a session.
-fn add_owners(mut old: Bytes) -> Result<Bytes, Malformed> {
-    let mut new = BytesMut::with_capacity(old.len());
+fn add_owners(mut old: &[u8]) -> Result<Bytes, Malformed> {
+    let mut new = Vec::with_capacity(old.len());
 
     let mut header = copy(&mut old, &mut new, 8)?;
-    let records = header.get_u32_le();
-    let templates = header.get_u16_le();
+    let records = header.read_u32().ok_or(Truncated)?;
+    let templates = header.read_u16().ok_or(Truncated)?;
     copy(&mut old, &mut new, usize::from(templates) * TEMPLATE_BYTES)?;
 
     for _ in 0..records {
-        let mut front = copy(&mut old, &mut new, 4)?;
-        let op = front.get_u8();
-        let charges = usize::from(front.get_u8());
+        let [op, charges] = copy(&mut old, &mut new, 4)?.read_array().ok_or(Truncated)?;
         let id_bytes = if op & WITH_ID == 0 { 0 } else { 16 };
         let field_bytes = match op & !WITH_ID {
             OP_CHECK | OP_OPEN_SESSION => 0,
@@ -76,18 +76,18 @@ fn add_owners(mut old: Bytes) -> Result<Bytes, Malformed> {
             other => return Err(malformed("the op of a command", other)),
         };
 
-        copy(&mut old, &mut new, id_bytes + field_bytes + CHARGE_BYTES * charges)?;
+        copy(&mut old, &mut new, id_bytes + field_bytes + CHARGE_BYTES * usize::from(charges))?;
         if op == OP_OPEN_SESSION {
-            new.put_u64_le(NO_OWNER);
+            new.write_u64(NO_OWNER);
         }
     }
 
-    if old.is_empty() { Ok(new.freeze()) } else { Err(Malformed::TrailingBytes(old.len())) }
+    if old.is_empty() { Ok(new.into()) } else { Err(Malformed::TrailingBytes(old.len())) }
 }
 
 /// Moves `count` bytes from `old` to `new`, and returns those bytes.
-fn copy(old: &mut Bytes, new: &mut BytesMut, count: usize) -> Result<Bytes, Malformed> {
-    let bytes = split_bytes(old, count)?;
-    new.put_slice(&bytes);
+fn copy<'a>(old: &mut &'a [u8], new: &mut Vec<u8>, count: usize) -> Result<&'a [u8], Malformed> {
+    let bytes = old.read_slice(count).ok_or(Truncated)?;
+    new.extend_from_slice(bytes);
     Ok(bytes)
 }

@@ -203,7 +203,6 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Outbox<S> {
 
 #[cfg(test)]
 mod tests {
-    use bytes::BytesMut;
     use futures_util::StreamExt;
     use proptest::prelude::*;
     use tokio::sync::mpsc;
@@ -226,17 +225,14 @@ mod tests {
             true => Command::Check { charges: 0, id: None },
             false => Command::OpenSession { owner: 1 },
         };
-        let mut body = BytesMut::new();
-        encode_batch(
-            &CommandBatch { commands: vec![command], ..CommandBatch::default() },
-            &mut body,
-        );
+        let body =
+            encode_batch(&CommandBatch { commands: vec![command], ..CommandBatch::default() });
         let proposal = ProposalId { node, incarnation: 1, sequence: index };
         let batch = ProposedBatch {
             id: proposal,
             policy: 1,
             refused: Vec::new(),
-            body: body.freeze(),
+            body,
             callers: 1,
             submitted_at: None,
         };

@@ -1,6 +1,6 @@
 //! A pending proposal: its payload, who waits for it, and whether a leader may have it.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use tokio::sync::oneshot;
 use tollkeeper_engine::batch::{ANY_POLICY, CommandBatch, SubmitError};
 use tollkeeper_policy::ChangeResult;
@@ -27,9 +27,7 @@ pub(crate) enum ProposalPayload {
 
 impl ProposalPayload {
     pub(super) fn from_batch(batch: &CommandBatch, policy: u64) -> Self {
-        let mut body = BytesMut::new();
-        encode_batch(batch, &mut body);
-        Self::Batch { policy, body: body.freeze() }
+        Self::Batch { policy, body: encode_batch(batch) }
     }
 
     /// Returns whether the leader queues the proposal as it would a check. Changes and Redis

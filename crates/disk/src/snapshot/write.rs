@@ -203,7 +203,7 @@ impl SectionWriter {
             if reservation.has_weights() || reservation.has_payments() {
                 format = format.max(Format::Six);
             }
-            reservation.write(&mut |words| out.write_u64s(words));
+            reservation.write(out);
         })?;
         Ok(format)
     }
@@ -214,7 +214,7 @@ impl SectionWriter {
         let holding = saved.reservations.iter().filter(|reservation| reservation.has_holds());
         self.put_each(SectionKind::HoldReservations, holding, pace, |out, reservation| {
             format = Format::Seven;
-            reservation.write(&mut |words| out.write_u64s(words));
+            reservation.write(out);
         })?;
         self.put_each(SectionKind::Holds, saved.holds.iter(), pace, |out, (customer, holds)| {
             SavedHolds::encode(customer, holds, out);

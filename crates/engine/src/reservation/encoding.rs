@@ -10,7 +10,7 @@ use crate::billing::holds::{CustomerId, HoldId};
 use crate::charge::{
     CHARGES_MAX, ChainPosition, Charge, ChargeOn, CostSharing, Effect, LimitId, PastCharge,
 };
-use crate::codec::ByteReader;
+use crate::codec::{ByteReader, ByteWriter};
 use crate::permit::PermitId;
 use crate::quota::{Quota, UNITS_MAX};
 use crate::time::{Nanos, Timestamp};
@@ -21,8 +21,6 @@ use super::part::{DRAWS_MAX, REFUNDABLE_MAX, ReservedPart};
 use super::record::Reservation;
 use super::step::{METERS_MAX, ReservationId, ReservationTerms, Step, UnsettledAction};
 use super::weights::{Weight, WeightedPart, Weights};
-
-type Writer<'a> = dyn FnMut(&[u64]) + 'a;
 
 /// Encodes an absent lease or window.
 const NONE: u64 = u64::MAX;
@@ -41,28 +39,28 @@ const TAG_SETTLE: u64 = 3;
 const TAG_CANCEL: u64 = 4;
 
 impl Step {
-    pub fn write(&self, put: &mut Writer<'_>) {
+    pub fn write(&self, out: &mut Vec<u8>) {
         let lease_word =
             |lease: &Option<Nanos>| lease.map_or(NONE, |lease| lease.get().min(NONE - 1));
         match self {
             Self::Reserve { amounts, terms, lease } => {
-                put(&[TAG_RESERVE, lease_word(lease)]);
-                write_list(put, amounts, write_amount);
-                write_list(put, terms, write_terms);
+                out.write_u64s(&[TAG_RESERVE, lease_word(lease)]);
+                write_list(out, amounts, write_amount);
+                write_list(out, terms, write_terms);
             }
             Self::Prolong { id, totals, lease } => {
-                put(&[TAG_PROLONG, lease_word(lease)]);
-                put(&id_to_words(id.0));
-                write_list(put, totals, write_amount);
+                out.write_u64s(&[TAG_PROLONG, lease_word(lease)]);
+                out.extend(id.0);
+                write_list(out, totals, write_amount);
             }
             Self::Settle { id, amounts } => {
-                put(&[TAG_SETTLE]);
-                put(&id_to_words(id.0));
-                write_list(put, amounts, write_amount);
+                out.write_u64(TAG_SETTLE);
+                out.extend(id.0);
+                write_list(out, amounts, write_amount);
             }
             Self::Cancel(id) => {
-                put(&[TAG_CANCEL]);
-                put(&id_to_words(id.0));
+                out.write_u64(TAG_CANCEL);
+                out.extend(id.0);
             }
         }
     }
@@ -95,15 +93,15 @@ impl Step {
 impl Reservation {
     /// Encodes the reservation. The encoding does not say whether holds follow, so the caller must
     /// record [`Self::has_holds`] and choose the matching reader.
-    pub fn write(&self, put: &mut Writer<'_>) {
-        put(&id_to_words(self.id.0));
-        put(&[self.began_at.as_nanos(), self.due_at.as_nanos(), self.lease.get()]);
-        put(&[self.has_expired.into()]);
-        write_list(put, self.permit.as_slice(), |put, permit| put(&id_to_words(permit.0)));
-        write_list(put, &self.amounts, write_amount);
-        write_list(put, &self.parts, write_part);
+    pub fn write(&self, out: &mut Vec<u8>) {
+        out.extend(self.id.0);
+        out.write_u64s(&[self.began_at.as_nanos(), self.due_at.as_nanos(), self.lease.get()]);
+        out.write_u64(self.has_expired.into());
+        write_list(out, self.permit.as_slice(), |out, permit| out.extend(permit.0));
+        write_list(out, &self.amounts, write_amount);
+        write_list(out, &self.parts, write_part);
         if self.has_holds() {
-            write_list(put, &self.holds, write_hold);
+            write_list(out, &self.holds, write_hold);
         }
     }
 
@@ -129,11 +127,11 @@ impl Reservation {
     }
 }
 
-fn write_hold(put: &mut Writer<'_>, hold: &Hold) {
-    put(&[hold.id.customer.0, hold.id.number]);
-    put(&[hold.reserved_at.into(), hold.has_admitted_totals.into()]);
-    write_terms(put, &hold.terms);
-    write_list(put, &hold.links, write_charge);
+fn write_hold(out: &mut Vec<u8>, hold: &Hold) {
+    out.write_u64s(&[hold.id.customer.0, hold.id.number]);
+    out.write_u64s(&[hold.reserved_at.into(), hold.has_admitted_totals.into()]);
+    write_terms(out, &hold.terms);
+    write_list(out, &hold.links, write_charge);
 }
 
 fn read_hold(bytes: &mut &[u8]) -> Option<Hold> {
@@ -146,7 +144,7 @@ fn read_hold(bytes: &mut &[u8]) -> Option<Hold> {
     })
 }
 
-fn write_charge(put: &mut Writer<'_>, charge: &Charge) {
+fn write_charge(out: &mut Vec<u8>, charge: &Charge) {
     let (code, quota) = charge.quota.to_words();
     let [limit_low, limit_high] = charge.limit.0.to_le_bytes();
     let shadow = charge.effect == Effect::Shadow;
@@ -158,23 +156,20 @@ fn write_charge(put: &mut Writer<'_>, charge: &Charge) {
     let chain = chain_position.map_or(0, |chain_position| chain_position.chain);
     let head = [limit_low, limit_high, code, shadow.into(), always.into(), queues, position, chain];
 
-    put(&[u64::from_le_bytes(head)]);
-    put(&charge.key.to_words());
-    put(&quota);
-    put(&[charge.cost]);
+    out.extend(head);
+    out.write_key(charge.key);
+    out.write_u64s(&quota);
+    out.write_u64(charge.cost);
 }
 
-fn write_part(
-    put: &mut Writer<'_>,
-    ReservedPart { charge, terms, refundable, draws }: &ReservedPart,
-) {
-    write_charge(put, charge);
-    write_terms(put, terms);
-    write_list(put, refundable, |put, past| {
-        put(&[past.units, past.at.as_nanos(), past.window.unwrap_or(NONE)]);
+fn write_part(out: &mut Vec<u8>, ReservedPart { charge, terms, refundable, draws }: &ReservedPart) {
+    write_charge(out, charge);
+    write_terms(out, terms);
+    write_list(out, refundable, |out, past| {
+        out.write_u64s(&[past.units, past.at.as_nanos(), past.window.unwrap_or(NONE)]);
     });
     if charge.is_prepaid() {
-        write_list(put, draws, |put, draw| put(&[draw.grant.into(), draw.units]));
+        write_list(out, draws, |out, draw| out.write_u64s(&[draw.grant.into(), draw.units]));
     }
 }
 
@@ -221,8 +216,8 @@ fn read_draw(bytes: &mut &[u8]) -> Option<Draw> {
     })
 }
 
-fn write_amount(put: &mut Writer<'_>, amount: &Amount) {
-    put(&[amount.meter.0, amount.amount, amount.at_least]);
+fn write_amount(out: &mut Vec<u8>, amount: &Amount) {
+    out.write_u64s(&[amount.meter.0, amount.amount, amount.at_least]);
 }
 
 fn read_amount(bytes: &mut &[u8]) -> Option<Amount> {
@@ -233,14 +228,14 @@ fn read_amount(bytes: &mut &[u8]) -> Option<Amount> {
     })
 }
 
-fn write_terms(put: &mut Writer<'_>, terms: &ReservationTerms) {
+fn write_terms(out: &mut Vec<u8>, terms: &ReservationTerms) {
     let returned = if terms.unsettled == UnsettledAction::Returned { IS_RETURNED } else { 0 };
     let word = terms.unit_cost | returned | u64::from(terms.meter) << METER_SHIFT;
     if terms.weights.is_empty() {
-        put(&[word]);
+        out.write_u64(word);
     } else {
-        put(&[word | HAS_WEIGHTS]);
-        write_list(put, terms.weights.parts(), write_weight);
+        out.write_u64(word | HAS_WEIGHTS);
+        write_list(out, terms.weights.parts(), write_weight);
     }
 }
 
@@ -263,8 +258,8 @@ fn read_terms(bytes: &mut &[u8]) -> Option<ReservationTerms> {
     Some(terms)
 }
 
-fn write_weight(put: &mut Writer<'_>, part: &WeightedPart) {
-    put(&[u64::from(part.meter), part.weight.0]);
+fn write_weight(out: &mut Vec<u8>, part: &WeightedPart) {
+    out.write_u64s(&[u64::from(part.meter), part.weight.0]);
 }
 
 fn read_weight(bytes: &mut &[u8]) -> Option<WeightedPart> {
@@ -274,10 +269,10 @@ fn read_weight(bytes: &mut &[u8]) -> Option<WeightedPart> {
     })
 }
 
-fn write_list<T>(put: &mut Writer<'_>, list: &[T], write: fn(&mut Writer<'_>, &T)) {
-    put(&[list.len() as u64]);
+fn write_list<T>(out: &mut Vec<u8>, list: &[T], write: fn(&mut Vec<u8>, &T)) {
+    out.write_u64(list.len() as u64);
     for item in list {
-        write(put, item);
+        write(out, item);
     }
 }
 

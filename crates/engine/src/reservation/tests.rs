@@ -11,7 +11,6 @@ use proptest::test_runner::{Config, TestCaseResult, TestRunner};
 
 use crate::batch::{Command, CommandBatch, CommandDetails, Operands, Outcomes};
 use crate::charge::{Amend, LimitId};
-use crate::codec::ByteWriter;
 use crate::kinds::{Boundaries, Period};
 use crate::quota::{Align, Quota};
 use crate::state::{Capture, State, StateContents};
@@ -112,7 +111,7 @@ impl Node {
     fn step(&mut self, step: &Step, id: Option<RequestId>) -> Option<Receipt> {
         let (mut words, charges) = (Vec::new(), self.charges);
         let charges = if matches!(step, Step::Reserve { .. }) { &charges[..] } else { &[] };
-        step.write(&mut |more| words.write_u64s(more));
+        step.write(&mut words);
         let mut words = &words[..];
         let read = Step::read(&mut words, charges.len());
         assert_eq!((read.as_ref(), words.first()), (Some(step), None));
@@ -154,9 +153,11 @@ impl Node {
     fn sweep_and_restart(&mut self) {
         self.state.table().sweep(&mut SweepCursor::default(), self.now(), 1000);
         let mut words = Vec::new();
-        self.state.reservations().snapshot().iter().for_each(|saved_reservation| {
-            saved_reservation.write(&mut |more| words.write_u64s(more))
-        });
+        self.state
+            .reservations()
+            .snapshot()
+            .iter()
+            .for_each(|saved_reservation| saved_reservation.write(&mut words));
         let mut words = &words[..];
         let read = core::iter::from_fn(|| Reservation::read(&mut words).map(Arc::new));
         let (Capture { counters, mut saved }, ()) = self.state.capture(|| ()).unwrap();

@@ -1,6 +1,5 @@
 //! Tests of the entry and command batch formats: round trips, malformed input and golden bytes.
 
-use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 use tollkeeper_engine::batch::{Command, CommandBatch};
 use tollkeeper_engine::charge::{Amend, Charge, ChargeOn, Effect, LimitId};
@@ -122,12 +121,6 @@ fn batch() -> impl Strategy<Value = CommandBatch> {
     })
 }
 
-fn encoded(batch: &CommandBatch) -> Bytes {
-    let mut out = BytesMut::new();
-    encode_batch(batch, &mut out);
-    out.freeze()
-}
-
 fn data() -> impl Strategy<Value = EntryData> {
     let id = (any::<u64>(), any::<u64>(), any::<u64>())
         .prop_map(|(node, incarnation, sequence)| ProposalId { node, incarnation, sequence });
@@ -141,7 +134,7 @@ fn data() -> impl Strategy<Value = EntryData> {
             id,
             policy,
             refused: refused.collect(),
-            body: encoded(&commands),
+            body: encode_batch(&commands),
             callers: 1,
             submitted_at: None,
         }
@@ -168,7 +161,7 @@ proptest! {
     #[test]
     fn a_decoded_batch_equals_the_encoded_one(command_batch in batch()) {
         let mut read = CommandBatch::default();
-        decode_batch(encoded(&command_batch), &mut read).unwrap();
+        decode_batch(encode_batch(&command_batch), &mut read).unwrap();
         prop_assert_eq!(&read.commands, &command_batch.commands);
         prop_assert_eq!(read.charges.len(), command_batch.charges.len());
         for (read, wrote) in read.charges.iter().zip(&command_batch.charges) {
@@ -224,9 +217,9 @@ fn repeated_checks_of_one_key_take_one_record() {
         charges: vec![charge; times],
         ..CommandBatch::default()
     };
-    assert_eq!(encoded(&repeated(1)).len(), encoded(&repeated(4000)).len());
+    assert_eq!(encode_batch(&repeated(1)).len(), encode_batch(&repeated(4000)).len());
     let mut read = CommandBatch::default();
-    decode_batch(encoded(&repeated(4000)), &mut read).unwrap();
+    decode_batch(encode_batch(&repeated(4000)), &mut read).unwrap();
     assert_eq!(read.commands.len(), 4000);
 }
 
@@ -245,7 +238,7 @@ fn the_bytes_of_format_1_never_change() {
         id,
         policy: 5,
         refused: Vec::new(),
-        body: encoded(&batch),
+        body: encode_batch(&batch),
         callers: 1,
         submitted_at: None,
     };
@@ -310,16 +303,11 @@ fn calls_of_the_store_come_back_and_malformed_ones_are_refused() {
             .commands
             .push(Command::Call { bytes: (batch.payload.len() - before) as u32, bytes_max: 9 });
     }
-    let bytes = |batch: &CommandBatch| {
-        let mut out = BytesMut::new();
-        encode_batch(batch, &mut out);
-        out.freeze()
-    };
-    decode_batch(bytes(&batch), &mut decoded).unwrap();
+    decode_batch(encode_batch(&batch), &mut decoded).unwrap();
     assert_eq!((&decoded.commands, &decoded.payload), (&batch.commands, &batch.payload));
     batch.payload[0] = 200;
     assert_eq!(
-        decode_batch(bytes(&batch), &mut decoded),
+        decode_batch(encode_batch(&batch), &mut decoded),
         Err(malformed("a Redis store call", 200_u8))
     );
 }
@@ -353,7 +341,7 @@ fn is_stale(submitted_at: Option<UtcTime>, second: u32) -> bool {
         ..CommandBatch::default()
     };
     let now = tollkeeper_engine::billing::totals::from_epoch_secs(second);
-    has_other_window(&encoded(&batch), submitted_at, Now::new(Timestamp::default(), now))
+    has_other_window(&encode_batch(&batch), submitted_at, Now::new(Timestamp::default(), now))
 }
 
 /// Regression: a check from a node whose time was ahead opened tomorrow's counter before midnight.

@@ -5,7 +5,6 @@ use alloc::vec::Vec;
 use proptest::prelude::*;
 
 use super::{Weight, WeightedPart, Weights};
-use crate::codec::ByteWriter;
 use crate::reservation::{Amount, Meter, ReservationTerms, Step, UnsettledAction};
 
 /// A weight as a numerator and a power of ten, an amount, and its minimum.
@@ -70,7 +69,7 @@ proptest! {
         let terms = ReservationTerms { meter: 0, unit_cost: 1 << 53, unsettled: UnsettledAction::Returned, weights };
         let step = Step::Reserve { amounts, terms: Vec::from([terms]), lease: None };
         let mut words = Vec::new();
-        step.write(&mut |more| words.write_u64s(more));
+        step.write(&mut words);
 
         let mut words = &words[..];
         prop_assert_eq!(Step::read(&mut words, 1), Some(step));

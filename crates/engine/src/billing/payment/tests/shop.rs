@@ -15,7 +15,6 @@ use crate::billing::totals::{
     RetainedLimit, Series, SeriesId, UNLISTED_KEEP, Window, from_epoch_secs, to_epoch_secs,
 };
 use crate::charge::{Amend, ChainPosition, Charge, ChargeOn, CostSharing, Effect, LimitId};
-use crate::codec::ByteWriter;
 use crate::decision::{Retry, Verdict};
 use crate::key::{Key, Seed};
 use crate::kinds::{Boundaries, Period};
@@ -253,7 +252,7 @@ impl Shop {
         let mut reservations = SavedReservations::default();
         for reservation in saved.reservations.iter() {
             let mut words = Vec::new();
-            reservation.write(&mut |some| words.write_u64s(some));
+            reservation.write(&mut words);
             let mut words = &words[..];
             let read = if reservation.has_holds() {
                 Reservation::read_with_holds
