@@ -392,13 +392,18 @@ fn the_webhook_events_that_a_release_could_not_deliver_are_delivered() {
         let mut serve = stored.serve_command("single");
         let receiver = add_webhook(&mut serve, &stored.directory);
         let _daemon = StartingDaemon::spawn(&mut serve).wait_ready();
-        for _ in ROUNDS {
-            let notice = webhooks::receive(&receiver, 200);
-            assert_eq!([&notice["data"]["percent"], &notice["data"]["remaining"]], [80, 15]);
+
+        // An event may overtake one whose delivery is slow.
+        let low_balances = usize::from(stored.format > 5);
+        let events = (0..ROUNDS.len() + low_balances).map(|_| webhooks::receive(&receiver, 200));
+        let (low, reached): (Vec<_>, Vec<_>) =
+            events.partition(|event| event["data"]["low"].is_number());
+        assert_eq!(low.len(), low_balances);
+        for event in reached {
+            assert_eq!([&event["data"]["percent"], &event["data"]["remaining"]], [80, 15]);
         }
-        if stored.format > 5 {
-            let notice = webhooks::receive(&receiver, 200);
-            assert_eq!([&notice["data"]["low"], &notice["data"]["balance"]], [10, 6]);
+        for event in low {
+            assert_eq!([&event["data"]["low"], &event["data"]["balance"]], [10, 6]);
         }
     }
 }
