@@ -8,8 +8,8 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use crate::disk::log::Position;
-use crate::node::{self, IncompleteRecord, InspectOptions, InspectReport, ReplayedCommand};
+use crate::disk::log::{Position, TornTail};
+use crate::node::{self, InspectReport, ReplayedCommand};
 
 use super::cluster::share_holders_text;
 use super::{fail, print_lines, succeed};
@@ -82,11 +82,10 @@ impl Inspect {
         let on_command: Option<node::CommandCallback> =
             if self.commands { Some(Box::new(on_command)) } else { None };
 
-        let inspect_report =
-            match node::inspect(&self.data, InspectOptions { to: self.to, on_command }) {
-                Ok(inspect_report) => inspect_report,
-                Err(error) => return fail(&error.to_string()),
-            };
+        let inspect_report = match node::inspect(&self.data, self.to, on_command) {
+            Ok(inspect_report) => inspect_report,
+            Err(error) => return fail(&error.to_string()),
+        };
         let json = self.json || self.commands;
         succeed(&if json { as_json(&inspect_report).to_string() } else { as_text(&inspect_report) })
     }
@@ -223,8 +222,8 @@ fn log_json(inspect_report: &InspectReport) -> Value {
         "vote": inspect_report.vote.map(|vote| {
             json!({ "term": vote.term, "node": vote.node, "granted": vote.is_committed })
         }),
-        "to_be_cut_off": inspect_report.torn_tail.as_ref().map(|IncompleteRecord { file, offset, detail }| {
-            json!({ "file": file, "offset": offset, "what": detail })
+        "to_be_cut_off": inspect_report.torn_tail.as_ref().map(|TornTail { path, offset, detail }| {
+            json!({ "file": path, "offset": offset, "what": detail })
         }),
         "may_be_short": inspect_report.may_be_truncated,
     })
@@ -271,8 +270,8 @@ fn as_text(inspect_report: &InspectReport) -> String {
             .vote
             .map(|vote| format!("voted for node {} in term {}", vote.node, vote.term)),
     );
-    if let Some(IncompleteRecord { file, offset, detail }) = &inspect_report.torn_tail {
-        lines.push(format!("the next start will truncate {file} to {offset} bytes: {detail}"));
+    if let Some(TornTail { path, offset, detail }) = &inspect_report.torn_tail {
+        lines.push(format!("the next start will truncate {path} to {offset} bytes: {detail}"));
     }
     if inspect_report.may_be_truncated {
         let reason = "the node lost power without --fsync always: the end of its log may be missing, \

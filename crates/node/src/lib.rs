@@ -75,8 +75,7 @@ use crate::config::Config;
 
 pub use allocator::Allocator;
 pub use cluster::inspect::{
-    CommandCallback, CommandCounts, IncompleteRecord, InspectOptions, InspectReport, LimitTotals,
-    ReplayedCommand, inspect,
+    CommandCallback, CommandCounts, InspectReport, LimitTotals, ReplayedCommand, inspect,
 };
 pub use cluster::recover::{
     NewInstance, RestoreTarget, read_backup_records, recover, restore_backup,

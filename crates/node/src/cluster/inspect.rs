@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tollkeeper_cluster::{Audit, ProposalId, ReplayInput, ReplayReport, SharedStorage, replay};
-use tollkeeper_disk::log::{Position, ReadOnlyLog, TailStatus, Vote};
+use tollkeeper_disk::log::{Position, ReadOnlyLog, TailStatus, TornTail, Vote};
 use tollkeeper_disk::{
     DataDirectory, Directory, DiskError, InstanceIdentity, LimitName, boot_id, finish_upgrade,
     format_id,
@@ -28,16 +28,8 @@ use super::legacy::format_2::prepare_upgrade;
 use super::node_file::NodeFile;
 use super::{LOG_DIRECTORY, system_error};
 
+/// Called for each replayed command, in log order.
 pub type CommandCallback = Box<dyn FnMut(ReplayedCommand) + Send + Sync>;
-
-/// Options for [`inspect`].
-#[derive(Default)]
-pub struct InspectOptions {
-    /// The index of the last entry to replay. Defaults to the last entry known to be committed.
-    pub to: Option<u64>,
-    /// Called for each replayed command, in log order.
-    pub on_command: Option<CommandCallback>,
-}
 
 /// A command from the log, with its outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,7 +67,7 @@ pub struct InspectReport {
     pub committed: Option<Position>,
     pub vote: Option<Vote>,
     /// An incomplete record that the next start will remove.
-    pub torn_tail: Option<IncompleteRecord>,
+    pub torn_tail: Option<TornTail>,
     /// Whether a power loss may have removed acknowledged records from the end of the log. If so,
     /// the node refuses to start.
     pub may_be_truncated: bool,
@@ -101,14 +93,6 @@ impl InspectReport {
         !self.holders.is_empty()
             || [self.write_offs, awaited_flush, flushes, share_holder_commands, ignored] != [0; 5]
     }
-}
-
-/// A partially written record at the end of the log.
-pub struct IncompleteRecord {
-    /// The path of the segment.
-    pub file: String,
-    pub offset: u64,
-    pub detail: String,
 }
 
 /// The number of replayed commands, by outcome.
@@ -140,7 +124,7 @@ pub struct CommandCounts {
 }
 
 /// The replayed usage of one limit.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LimitTotals {
     pub name: String,
     pub kind: &'static str,
@@ -192,20 +176,24 @@ pub(super) fn empty_host(identity: InstanceIdentity) -> Result<ServiceHost, Star
     ServiceHost::empty(identity, config::KEYS_MAX_HIGHEST, 1)
 }
 
-/// Replays the snapshot and log in `data`.
+/// Replays the snapshot and log in `data` up to the entry `to`, which defaults to the last entry
+/// known to be committed.
 ///
 /// # Errors
 ///
 /// Fails if `data` is in use or does not belong to a cluster node, if the log or a snapshot is
 /// damaged, or if an entry cannot be applied.
-pub fn inspect(data: &Path, inspect_options: InspectOptions) -> Result<InspectReport, StartError> {
+pub fn inspect(
+    data: &Path,
+    to: Option<u64>,
+    on_command: Option<CommandCallback>,
+) -> Result<InspectReport, StartError> {
     finish_upgrade(data)?;
     // A format 2 directory is read from a converted copy, which is deleted afterwards.
     if let Some((copy, _)) = prepare_upgrade(data)? {
-        return inspect(&copy.staging_directory(), inspect_options);
+        return inspect(&copy.staging_directory(), to, on_command);
     }
 
-    let InspectOptions { to, on_command } = inspect_options;
     let StoppedNode { node_file, storage, log, lock: _lock } = StoppedNode::open(data)?;
     let NodeFile { identity, node, name, .. } = node_file;
     let mut inspect_report = InspectReport {
@@ -220,11 +208,7 @@ pub fn inspect(data: &Path, inspect_options: InspectOptions) -> Result<InspectRe
         purged: log.purged(),
         committed: log.committed(),
         vote: log.vote(),
-        torn_tail: log.torn_tail().map(|torn_tail| IncompleteRecord {
-            file: torn_tail.path.clone(),
-            offset: torn_tail.offset,
-            detail: torn_tail.detail.clone(),
-        }),
+        torn_tail: log.torn_tail().cloned(),
         may_be_truncated: log.tail_status() == TailStatus::MaybeLost,
         ..InspectReport::default()
     };
@@ -257,7 +241,8 @@ pub fn inspect(data: &Path, inspect_options: InspectOptions) -> Result<InspectRe
 #[derive(Default)]
 struct ReplayStats {
     commands: CommandCounts,
-    limits: BTreeMap<LimitId, LimitCounts>,
+    /// The running counts. `retire_limits` fills in the names and kinds.
+    limits: BTreeMap<LimitId, LimitTotals>,
     /// The final counts of limits whose ids have been reused.
     retired_limits: Vec<LimitTotals>,
     /// The limit names as of `version` and `limit_id_epoch`.
@@ -265,14 +250,6 @@ struct ReplayStats {
     version: u64,
     limit_id_epoch: LimitIdEpoch,
     on_command: Option<CommandCallback>,
-}
-
-#[derive(Clone, Copy, Default)]
-struct LimitCounts {
-    checks: u64,
-    allowed: u64,
-    units: u64,
-    flushed_units: u64,
 }
 
 /// An observer that collects statistics during the replay.
@@ -320,17 +297,10 @@ impl ReplayStats {
     /// Moves the counts of the selected limits to `retired_limits`.
     fn retire_limits(&mut self, is_finished: impl Fn(LimitId) -> bool) {
         let limits: Vec<_> = self.limits.extract_if(.., |limit, _| is_finished(*limit)).collect();
-        for (limit, LimitCounts { checks, allowed, units, flushed_units }) in limits {
+        for (limit, counts) in limits {
             let name = self.limit_name(limit);
             let kind = self.names.get(&limit).map_or("", |limit| limit.kind.name());
-            self.retired_limits.push(LimitTotals {
-                name,
-                kind,
-                checks,
-                allowed,
-                units,
-                flushed_units,
-            });
+            self.retired_limits.push(LimitTotals { name, kind, ..counts });
         }
     }
 
