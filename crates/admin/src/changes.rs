@@ -7,12 +7,12 @@ use serde::Serialize;
 use serde_json::Map;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpResponse, HttpResult, respond_json};
-use tollkeeper_policy::{Account, ChangeResult, OperatorChange, Principal, version_text};
+use tollkeeper_policy::{Account, ChangeResult, OperatorChange, Principal};
 use tollkeeper_service::{AppliedRow, Row};
 
 use super::bodies::{
-    AccountReport, Confirmation, OverrideReport, PolicyApplied, PrincipalReport, PutResponse,
-    RemoveResponse, SetOverrideResponse,
+    AccountReport, Confirmation, OverrideReport, PrincipalReport, PutResponse, RemoveResponse,
+    SetOverrideResponse,
 };
 use super::{AdminPort, legacy};
 
@@ -79,34 +79,13 @@ fn account_report(Account { account, tier }: Account) -> AccountReport {
 pub(super) fn change_response(change: ChangeResult) -> HttpResponse {
     let principal = |principal: Option<Principal>| principal.as_ref().map(PrincipalReport::from);
     match change {
-        ChangeResult::OverrideSet(counters) => {
-            respond_json(&SetOverrideResponse { counters, replaced: Vec::new(), warning: None })
-        }
-        ChangeResult::OverrideRemoved(removed) => {
-            respond_json(&RemoveResponse { api: None, removed, note: None })
-        }
-        ChangeResult::IdentityPut { api, before } => respond_json(&PutResponse {
-            api: Some(api),
-            before: before.map(account_report),
-            note: None,
-        }),
-        ChangeResult::IdentityRemoved { api, removed } => respond_json(&RemoveResponse {
-            api: Some(api),
-            removed: removed.map(account_report),
-            note: None,
-        }),
         ChangeResult::PrincipalPut(before) => {
             respond_json(&PutResponse { api: None, before: principal(before), note: None })
         }
         ChangeResult::PrincipalRemoved(removed) => {
             respond_json(&RemoveResponse { api: None, removed: principal(removed), note: None })
         }
-        ChangeResult::Batch(_) | ChangeResult::Credits(_) => respond_json(&Map::new()),
-        ChangeResult::Policy(to) => respond_json(&PolicyApplied {
-            version: version_text(to),
-            sequence: None,
-            warning: None,
-            warnings: Vec::new(),
-        }),
+        // `apply_row` and `set_policy` respond to their own results.
+        _ => respond_json(&Map::new()),
     }
 }

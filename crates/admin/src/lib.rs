@@ -274,18 +274,15 @@ impl HasDecider for AdminPort {
 impl AdminPort {
     fn new(service: Arc<Service>, monitor: Arc<NodeMonitor>, hosts: AllowedHosts) -> Self {
         let decider = SharedDecider::new(Protocol::Admin, &service);
-        let compile_queue = BlockingQueue::default();
-        let report_queue = BlockingQueue::default();
-        let search_queue = BlockingQueue::default();
         Self {
             service,
             monitor,
             decider,
             hosts,
             key_digests: Arc::default(),
-            compile_queue,
-            report_queue,
-            search_queue,
+            compile_queue: BlockingQueue::default(),
+            report_queue: BlockingQueue::default(),
+            search_queue: BlockingQueue::default(),
         }
     }
 }
