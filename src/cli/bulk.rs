@@ -5,14 +5,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use clap::builder::{PossibleValuesParser, TypedValueParser};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::json;
 
 use crate::bulk::export::{self, Format};
 use crate::bulk::{
-    BatchClient, ColumnMapping, Feedback, Import, ImportError, ImportProgress, RecordKind,
-    STDIO_PATH, ServerError, input_name, read_text,
+    BatchClient, Feedback, Import, ImportError, ImportProgress, RecordKind, STDIO_PATH,
+    ServerError, input_name, read_text,
 };
 
 use super::confirmation::warn_unconfirmed;
@@ -31,31 +30,8 @@ pub(super) struct ImportArgs {
     /// File to import (CSV with a header, or JSON lines), or `-` for standard input
     #[arg(value_name = "FILE")]
     path: PathBuf,
-    /// Validate the file and report what would change, without changing anything
-    #[arg(long)]
-    dry_run: bool,
-    /// Also remove records that are on the server but not in the file
-    #[arg(long)]
-    replace: bool,
-    /// Maximum number of records that --replace may remove [default: 10% of the records, or up to
-    /// 10 if that is at most half of them; 0 if the file has no rows]
-    #[arg(long, value_name = "N", requires = "replace")]
-    max_removals: Option<usize>,
-    /// API that all rows belong to. --replace then does not affect other APIs
-    #[arg(long, value_name = "API")]
-    api: Option<String>,
-    /// Columns to skip, such as name,email
-    #[arg(long, value_name = "COLUMN", value_delimiter = ',')]
-    ignore: Vec<String>,
-    /// Skip all unrecognized columns
-    #[arg(long)]
-    ignore_others: bool,
-    /// Map a column to its name in the file, such as account=customer_id,tier=plan
-    #[arg(long, value_name = "COLUMN=NAME_IN_FILE", value_delimiter = ',')]
-    column: Vec<ColumnMapping>,
-    /// Skip rows without an account, an identity or a key, instead of rejecting the file
-    #[arg(long)]
-    skip_incomplete: bool,
+    #[command(flatten)]
+    options: Import,
     #[command(flatten)]
     node: AdminClient,
 }
@@ -75,20 +51,7 @@ impl ImportArgs {
         let file = &input_name(&self.path);
         let text = read_text(&self.path, file, warn)
             .map_err(|error| ImportError::Unreadable { file: file.clone(), error })?;
-        let Self { dry_run, replace, max_removals, ignore_others, skip_incomplete, .. } = *self;
-        let import = Import {
-            file,
-            author,
-            api: self.api.as_deref(),
-            dry_run,
-            replace,
-            max_removals,
-            ignore: &self.ignore,
-            ignore_others,
-            column: &self.column,
-            skip_incomplete,
-        };
-        import.run::<K>(&text, &mut connect::<K>(&self.node)?, progress)
+        self.options.run::<K>(file, &text, author, &mut connect::<K>(&self.node)?, progress)
     }
 
     fn report(&self, import: &ImportProgress, result: Result<(), ImportError>) -> ExitCode {
@@ -107,7 +70,7 @@ impl ImportArgs {
         warn_unconfirmed(&import.unconfirmed);
 
         if self.node.json {
-            let mut report = json!({ "dry_run": self.dry_run });
+            let mut report = json!({ "dry_run": self.options.dry_run });
             for (json_name, _, number) in counts {
                 report[json_name] = is_planned.then_some(number).into();
             }
@@ -121,14 +84,15 @@ impl ImportArgs {
             report["errors"] = plan.problems.json();
             report["warnings"] = plan.warnings.json();
             succeed(&report.to_string());
-        } else if *is_planned && (result.is_ok() || self.dry_run) {
+        } else if *is_planned && (result.is_ok() || self.options.dry_run) {
             let mut parts = Vec::new();
             for (index, (_, label, number)) in counts.into_iter().enumerate() {
                 if index < COUNTS_ALWAYS_SHOWN || number > 0 {
                     parts.push(format!("{number} {label}"));
                 }
             }
-            let dry_run = if self.dry_run { "dry run, which changes nothing: " } else { "" };
+            let dry_run =
+                if self.options.dry_run { "dry run, which changes nothing: " } else { "" };
             succeed(&format!("{dry_run}{}", parts.join(" · ")));
         }
 
@@ -172,18 +136,13 @@ pub(super) struct ExportArgs {
     path: PathBuf,
     /// Output format [default: jsonl for a file that ends in .jsonl, .ndjson or .json, and for
     /// standard output with --json; otherwise csv]
-    #[arg(long, value_parser = format_parser())]
+    #[arg(long, value_enum)]
     format: Option<Format>,
     /// Export only the records of this API
     #[arg(long, value_name = "API")]
     api: Option<String>,
     #[command(flatten)]
     node: AdminClient,
-}
-
-fn format_parser() -> impl TypedValueParser<Value = Format> {
-    let names = PossibleValuesParser::new(["csv", "jsonl"]);
-    names.map(|name| if name == "csv" { Format::Csv } else { Format::Jsonl })
 }
 
 impl ExportArgs {

@@ -8,6 +8,7 @@ use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use clap::ValueEnum;
 use serde_json::{Map, Value};
 use tollkeeper_policy::printable;
 
@@ -15,7 +16,7 @@ use crate::record_kind::{RecordKind, Scope};
 use crate::server::{BatchClient, ServerError};
 use crate::{cell, key};
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Format {
     Csv,
     Jsonl,

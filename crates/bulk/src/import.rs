@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{self, IsTerminal, Read};
 use std::path::Path;
 
+use clap::Args;
 use indicatif::ProgressBar;
 use tollkeeper_admin::bodies::BatchGrowth;
 use tollkeeper_admin::humanize::pluralize;
@@ -48,19 +49,35 @@ pub enum ImportError {
     Server(#[from] ServerError),
 }
 
-/// The options of an import. The flags of `tollkeeper identity import` have the same names.
-pub struct Import<'a> {
-    /// The name of the file, for messages.
-    pub file: &'a str,
-    /// The default for the `who` column.
-    pub author: &'a str,
-    pub api: Option<&'a str>,
+/// The options of an import.
+#[derive(Args)]
+// clap would name an argument group after this type, as it does after the subcommand `Import`.
+#[group(skip)]
+pub struct Import {
+    /// Validate the file and report what would change, without changing anything
+    #[arg(long)]
     pub dry_run: bool,
+    /// Also remove records that are on the server but not in the file
+    #[arg(long)]
     pub replace: bool,
+    /// Maximum number of records that --replace may remove [default: 10% of the records, or up to
+    /// 10 if that is at most half of them; 0 if the file has no rows]
+    #[arg(long, value_name = "N", requires = "replace")]
     pub max_removals: Option<usize>,
-    pub ignore: &'a [String],
+    /// API that all rows belong to. --replace then does not affect other APIs
+    #[arg(long, value_name = "API")]
+    pub api: Option<String>,
+    /// Columns to skip, such as name,email
+    #[arg(long, value_name = "COLUMN", value_delimiter = ',')]
+    pub ignore: Vec<String>,
+    /// Skip all unrecognized columns
+    #[arg(long)]
     pub ignore_others: bool,
-    pub column: &'a [ColumnMapping],
+    /// Map a column to its name in the file, such as account=customer_id,tier=plan
+    #[arg(long, value_name = "COLUMN=NAME_IN_FILE", value_delimiter = ',')]
+    pub column: Vec<ColumnMapping>,
+    /// Skip rows without an account, an identity or a key, instead of rejecting the file
+    #[arg(long)]
     pub skip_incomplete: bool,
 }
 
@@ -110,32 +127,36 @@ pub fn read_text(path: &Path, name: &str, warn: fn(&str)) -> io::Result<String> 
     Ok(text)
 }
 
-impl Import<'_> {
-    /// Imports `text`, the contents of the file. Updates `progress` even if the import fails.
+impl Import {
+    /// Imports `text`, the contents of `file`. `author` is the default for the `who` column.
+    /// Updates `progress` even if the import fails.
     pub fn run<K: RecordKind>(
         &self,
+        file: &str,
         text: &str,
+        author: &str,
         server: &mut BatchClient<'_>,
         progress: &mut ImportProgress,
     ) -> Result<(), ImportError> {
-        let scope = Scope::fetch(server, self.api, self.author)?;
+        let scope = Scope::fetch(server, self.api.as_deref(), author)?;
         let scope = Scope { skips_incomplete: self.skip_incomplete, ..scope };
 
         let is_opt_in = |name: &&str| self.ignore_others && !scope.has_attribute(name);
         let columns = Columns {
             opt_in: K::AMBIGUOUS.iter().copied().filter(is_opt_in).collect(),
-            ignored: self.ignore.to_vec(),
+            ignored: self.ignore.clone(),
             ignores_others: self.ignore_others,
-            mappings: self.column.to_vec(),
+            mappings: self.column.clone(),
             ..scope.columns::<K>()
         };
 
         columns.validate_mappings()?;
-        self.import::<K>(text, &columns, &scope, server, progress)
+        self.import::<K>(file, text, &columns, &scope, server, progress)
     }
 
     fn import<K: RecordKind>(
         &self,
+        file: &str,
         text: &str,
         columns: &Columns,
         scope: &Scope,
@@ -147,7 +168,7 @@ impl Import<'_> {
         let plan = &import.plan;
         if plan.problems.count() > 0 {
             return Err(ImportError::InvalidRows {
-                file: self.file.to_owned(),
+                file: file.to_owned(),
                 errors: plan.problems.count(),
             });
         }
@@ -157,7 +178,7 @@ impl Import<'_> {
             let header = Rows::header_columns(text, columns);
             used_columns.extend(if header.is_empty() { K::EXPORTED } else { &header });
             if plan.empty == 0 {
-                (server.feedback.warn)(&format!("{} has no rows", self.file));
+                (server.feedback.warn)(&format!("{file} has no rows"));
             }
         }
 
