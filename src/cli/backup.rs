@@ -23,7 +23,7 @@ use crate::policy::format_time;
 use super::http::AdminClient;
 use super::members::parse_member;
 use super::shell::quote;
-use super::{fail, print_lines, snapshot, succeed};
+use super::{fail, print_note, snapshot, succeed};
 
 /// How long the server may send nothing before the download fails.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -243,7 +243,7 @@ impl RestoreArgs {
         };
 
         if restore_target == RestoreTarget::Standalone && new.policy.is_none() {
-            let _ = print_lines(&mut io::stderr().lock(), MISSING_POLICY);
+            print_note(MISSING_POLICY);
         }
         if json {
             return succeed(&report(&new).to_string());

@@ -87,7 +87,7 @@ pub(super) struct Bench {
     /// fallback, and a check that it allows counts as an error. With --as-client, the node
     /// returns an error instead [default: no deadline; with --as-client, 2s divided among up to
     /// three servers]
-    #[arg(long, value_name = "DURATION", value_parser = super::permit::parse_lease)]
+    #[arg(long, value_name = "DURATION", value_parser = super::parse_duration_arg)]
     deadline: Option<Duration>,
     /// Stop after this many checks
     #[arg(long, value_name = "N", conflicts_with = "seconds")]

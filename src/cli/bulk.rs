@@ -18,7 +18,7 @@ use super::confirmation::warn_unconfirmed;
 use super::http::retrying::RetryingClient;
 use super::http::{AdminClient, AdminError};
 use super::text::{pluralize, printable};
-use super::{fail, print_lines, succeed, warn};
+use super::{fail, print_note, succeed, warn};
 
 pub(super) const FEEDBACK: Feedback = Feedback { warn, progress_bar };
 
@@ -98,7 +98,7 @@ impl ImportArgs {
 
         let Err(error) = result else { return ExitCode::SUCCESS };
         for line in plan.problems.lines(&file) {
-            let _ = print_lines(&mut io::stderr().lock(), &printable(&line));
+            print_note(&printable(&line));
         }
         if applied + in_doubt == 0 {
             return fail(&format!("{error}\nNothing was changed."));

@@ -25,11 +25,11 @@ use super::explain::attributes_to_json;
 use super::http::{AdminClient, AdminError};
 use super::request::Attribute;
 use super::text::{pluralize, printable};
-use super::{EXIT_FAILED, fail, print_lines};
+use super::{EXIT_FAILED, fail, print_lines, print_note};
 
 use omissions::Omissions;
 use period::parse_short_time;
-use printer::{HistoryRow, Printer, print_note};
+use printer::{HistoryRow, Printer};
 use totals::TotalsArgs;
 
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);

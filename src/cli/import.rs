@@ -13,7 +13,7 @@ use crate::import::{EnvoyFiles, OverrunMode};
 use crate::policy::Source;
 
 use super::text::pluralize;
-use super::{fail, print_lines};
+use super::{fail, print_note};
 
 /// The maximum size of all input files together. A rendered Helm chart is much larger than its
 /// rules.
@@ -53,7 +53,7 @@ impl ImportEnvoy {
             .map_err(|error| fail(&files.describe(&error)))?;
 
         if imported.drops_costs {
-            print_diagnostic(RETROACTIVE_NOTE);
+            print_note(RETROACTIVE_NOTE);
         }
 
         // Warnings are printed last, so that they stay on the screen.
@@ -61,7 +61,7 @@ impl ImportEnvoy {
             imported.diagnostics.iter().partition(|diagnostic| diagnostic.changes_rule);
         for (severity, diagnostics) in [("note", &infos), ("warning", &warnings)] {
             for diagnostic in diagnostics.iter() {
-                print_diagnostic(&format!("{severity}: {}", files.describe(diagnostic)));
+                print_note(&format!("{severity}: {}", files.describe(diagnostic)));
             }
         }
 
@@ -72,7 +72,7 @@ impl ImportEnvoy {
             if self.strict {
                 return Err(fail(&format!("{summary}; `--strict` prints no policy")));
             }
-            print_diagnostic(&summary);
+            print_note(&summary);
         }
         Ok(imported.policy)
     }
@@ -93,10 +93,6 @@ impl ImportEnvoy {
         }
         Ok(texts)
     }
-}
-
-fn print_diagnostic(line: &str) {
-    let _ = print_lines(&mut io::stderr().lock(), line);
 }
 
 /// Returns the sorted YAML files in `path`, or `path` itself if it is not a directory.

@@ -68,8 +68,11 @@ mod wrong_address;
 
 use std::io::Write;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::{FromArgMatches, Parser, Subcommand};
+
+use crate::policy::{ValueTextError, parse_duration};
 
 /// A rate limiter that enforces published API limits exactly.
 #[derive(Parser)]
@@ -229,7 +232,7 @@ fn report_usage_error(error: &clap::Error) -> ExitCode {
     if !error.use_stderr() || crate::policy::printable_lines(&text) == text {
         error.exit();
     }
-    let _ = print_lines(&mut std::io::stderr().lock(), text.trim_end());
+    print_note(text.trim_end());
     ExitCode::from(EXIT_FAILED)
 }
 
@@ -256,17 +259,26 @@ fn fail_unreachable(server: &str, error: &std::io::Error) -> ExitCode {
 /// Validates the value of `--for`, because the server's error would name the JSON field instead of
 /// the flag. On failure, prints the error and returns the exit code.
 fn check_for_flag(text: Option<&str>) -> Result<(), ExitCode> {
-    let parsed = text.map(crate::policy::parse_duration).transpose();
+    let parsed = text.map(parse_duration).transpose();
     parsed.map(drop).map_err(|error| fail(&format!("--for: {error}")))
 }
 
+fn parse_duration_arg(text: &str) -> Result<Duration, ValueTextError> {
+    parse_duration(text).map(|time| Duration::from_nanos(time.get()))
+}
+
+/// Prints `text` to standard error, without the program's name.
+fn print_note(text: &str) {
+    let _ = print_lines(&mut std::io::stderr().lock(), text);
+}
+
 fn warn(message: &str) {
-    let _ = print_lines(&mut std::io::stderr().lock(), &format!("tollkeeper: {message}"));
+    print_note(&format!("tollkeeper: {message}"));
 }
 
 /// Prints `message` to standard error, and returns the exit code for errors.
 fn fail(message: &str) -> ExitCode {
-    let _ = print_lines(&mut std::io::stderr().lock(), &format!("tollkeeper: {message}"));
+    warn(message);
     ExitCode::from(EXIT_FAILED)
 }
 

@@ -7,12 +7,10 @@ use clap::Args;
 use serde_json::json;
 use tollkeeper_protocol::PermitId;
 
-use crate::policy;
 use crate::policy::version_text;
 
-use super::argument_error::ArgumentError;
 use super::connection::{CommandError, ServerArgs, block_on};
-use super::{succeed, text};
+use super::{parse_duration_arg, succeed, text};
 
 /// The exit code of `renew` if the permit was released or has expired.
 const EXIT_NOT_HELD: u8 = 1;
@@ -41,7 +39,7 @@ pub(super) struct Renew {
     #[command(flatten)]
     permit: PermitArgs,
     /// New lease duration from now, such as 90s or 2min [default: the permit's original lease]
-    #[arg(long, value_name = "DURATION", value_parser = parse_lease)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_arg)]
     lease: Option<Duration>,
 }
 
@@ -54,10 +52,6 @@ struct PermitArgs {
     /// Print one JSON object instead of text
     #[arg(long)]
     json: bool,
-}
-
-pub(super) fn parse_lease(text: &str) -> Result<Duration, ArgumentError> {
-    Ok(Duration::from_nanos(policy::parse_duration(text)?.get()))
 }
 
 impl Release {

@@ -20,7 +20,7 @@ use crate::tls::blocking::config_with_system_roots;
 
 use super::connection::{TlsArgs, TokenArgs};
 use super::text::pluralize;
-use super::{fail, print_lines, succeed};
+use super::{fail, print_note, succeed};
 
 const EXIT_INCOMPLETE: u8 = 1;
 
@@ -222,7 +222,7 @@ impl Import {
 
 fn warn(tally: &KeyTally) {
     for line in report::warnings(tally) {
-        let _ = print_lines(&mut io::stderr().lock(), &line);
+        print_note(&line);
     }
 }
 

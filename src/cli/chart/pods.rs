@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::admin::bodies::{ClusterStatus, PolicyFiles};
 use crate::cli::connection::{TlsArgs, TokenArgs};
 use crate::cli::http::addresses::AdminAddresses;
-use crate::cli::http::{AdminClient, AdminError};
+use crate::cli::http::{AdminClient, AdminError, AdminResult};
 use crate::cli::members::IDLE_TIMEOUT;
 use crate::config::{ADMIN, PEER_LISTEN, RawSettings};
 
@@ -174,28 +174,23 @@ impl Pod {
     }
 
     pub(super) fn status(&self) -> Result<ClusterStatus, ChartError> {
-        self.admin
-            .get("/v1/cluster")
-            .map(|(status, _)| status)
-            .map_err(|error| self.to_chart_error(error))
+        self.response_body(self.admin.get("/v1/cluster"))
     }
 
     pub(super) fn policy(&self) -> Result<PolicyFiles, ChartError> {
-        self.admin
-            .get("/v1/policy")
-            .map(|(policy, _)| policy)
-            .map_err(|error| self.to_chart_error(error))
+        self.response_body(self.admin.get("/v1/policy"))
     }
 
     pub(super) fn post(&self, path: &str, body: &Value) -> Result<Value, ChartError> {
-        let answer = self.admin.post_with_timeout(path, body, IDLE_TIMEOUT);
-        answer.map(|(value, _)| value).map_err(|error| self.to_chart_error(error))
+        self.response_body(self.admin.post_with_timeout(path, body, IDLE_TIMEOUT))
     }
 
-    fn to_chart_error(&self, error: AdminError) -> ChartError {
-        ChartError::Retryable(match error {
-            AdminError::Unreachable(error) => format!("cannot reach {}: {error}", self.name),
-            AdminError::Refused(reason) => format!("{}: {reason}", self.name),
-        })
+    fn response_body<T>(&self, answer: AdminResult<T>) -> Result<T, ChartError> {
+        let reason = match answer {
+            Ok((body, _)) => return Ok(body),
+            Err(AdminError::Unreachable(error)) => format!("cannot reach {}: {error}", self.name),
+            Err(AdminError::Refused(reason)) => format!("{}: {reason}", self.name),
+        };
+        Err(ChartError::Retryable(reason))
     }
 }

@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
-use crate::policy::{ExampleRequest, Policy, ValueTextError, parse_duration};
+use crate::policy::{ExampleRequest, Policy};
 
 use super::fail;
 use super::policy::{DUMMY_SEED, PolicyError, load_with_files};
@@ -76,10 +76,10 @@ pub(super) struct Demo {
     policy: Option<PathBuf>,
     /// Kill the leader at this interval, such as 10s, as if k were pressed. Each kill waits until
     /// all nodes are ready
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration_arg)]
+    #[arg(long, value_name = "DURATION", value_parser = super::parse_duration_arg)]
     kill_every: Option<Duration>,
     /// Exit after this duration, such as 30s or 5min
-    #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration_arg)]
+    #[arg(long = "for", value_name = "DURATION", value_parser = super::parse_duration_arg)]
     ends_after: Option<Duration>,
     /// Remove the directory of a demo that was killed, and exit
     #[arg(long, value_name = "DIR", hide = true, exclusive = true)]
@@ -202,8 +202,4 @@ impl Demo {
         let counts = parts.into_iter().flatten().map(|part| part + "\n").collect();
         StatsText { nodes: tables::nodes(&cluster.nodes), counts }
     }
-}
-
-fn parse_duration_arg(text: &str) -> Result<Duration, ValueTextError> {
-    parse_duration(text).map(|time| Duration::from_nanos(time.get()))
 }

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use serde_json::{Map, Value};
 
 use crate::bulk::write_cell;
-use crate::cli::{print_lines, text};
+use crate::cli::{print_lines, print_note, text};
 
 use super::ListArgs;
 
@@ -61,11 +61,6 @@ fn customer_name<const N: usize>(row: &HistoryRow<N>) -> String {
     } else {
         text::printable(&key_text(&row.key)).into_owned()
     }
-}
-
-/// Prints to standard error, so that standard output has only rows.
-pub(super) fn print_note(text: &str) {
-    let _ = print_lines(&mut io::stderr().lock(), text);
 }
 
 impl<'a, const N: usize> Printer<'a, N> {

@@ -11,10 +11,11 @@ use clap::Args;
 use serde_json::json;
 
 use crate::admin::bodies::{GapRow, HistoryQuery, LimitGap, TotalList, TotalRow};
+use crate::cli::print_note;
 use crate::cli::text::pluralize;
 
 use super::gaps::GapList;
-use super::printer::{HistoryRow, Printer, print_note};
+use super::printer::{HistoryRow, Printer};
 use super::{EXIT_INCOMPLETE, ListArgs, ListError, PAGE_TIMEOUT};
 
 const COLUMNS: [&str; 12] = [

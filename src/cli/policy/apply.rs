@@ -20,8 +20,8 @@ use crate::admin::bodies::{
     PolicyHistoryReport,
 };
 use crate::cli::http::{AdminClient, AdminError, AdminResult};
-use crate::cli::{fail, succeed, warn};
-use crate::policy::{Policy, ValueTextError, parse_duration, version_text};
+use crate::cli::{fail, parse_duration_arg, succeed, warn};
+use crate::policy::{Policy, version_text};
 
 use super::loading::{DUMMY_SEED, load_with_files};
 use super::output::{print_warning, print_warnings};
@@ -61,7 +61,7 @@ pub(super) struct Apply {
     confirm_rename: bool,
     /// Watch the traffic for this long, and roll back if the share of denials or errors rises by
     /// more than 5 percentage points
-    #[arg(long, value_name = "DURATION", value_parser = parse_watch_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_arg)]
     watch: Option<Duration>,
     #[command(flatten)]
     client: PolicyClient,
@@ -98,10 +98,6 @@ struct RunningPolicy {
 
 /// The fields of the `--json` output, other than the server's.
 type JsonFields = Map<String, Value>;
-
-fn parse_watch_duration(text: &str) -> Result<Duration, ValueTextError> {
-    parse_duration(text).map(|time| Duration::from_nanos(time.get()))
-}
 
 impl Apply {
     pub(super) fn run(&self) -> Result<ExitCode, ExitCode> {
