@@ -23,7 +23,7 @@ use crate::policy::format_time;
 use super::http::AdminClient;
 use super::members::parse_member;
 use super::shell::quote;
-use super::{fail, print_note, snapshot, succeed};
+use super::{CommandResult, fail, fail_with, print_note, snapshot, succeed};
 
 /// How long the server may send nothing before the download fails.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -226,35 +226,30 @@ const MISSING_POLICY: &str = "tollkeeper: a standalone node's snapshot in data f
     identities too, serve the old data directory instead: the server upgrades it";
 
 impl RestoreArgs {
-    pub(super) fn run(self) -> ExitCode {
+    pub(super) fn run(self) -> CommandResult {
         let Self { file, data, cluster, member, json } = self;
         let restore_target = match (cluster, member) {
             (Some(name), Some((node, peer))) => RestoreTarget::Cluster { name, node, peer },
             _ => RestoreTarget::Standalone,
         };
 
-        let file = match newest_backup(&file) {
-            Ok(newest) => newest,
-            Err(error) => return fail(&format!("{}: {error}", file.display())),
-        };
-        let new = match node::restore_backup(&file, &data, &restore_target) {
-            Ok(new) => new,
-            Err(error) => return fail(&error.to_string()),
-        };
+        let file =
+            newest_backup(&file).map_err(|error| fail(&format!("{}: {error}", file.display())))?;
+        let new = node::restore_backup(&file, &data, &restore_target).map_err(fail_with)?;
 
         if restore_target == RestoreTarget::Standalone && new.policy.is_none() {
             print_note(MISSING_POLICY);
         }
         if json {
-            return succeed(&report(&new).to_string());
+            return Ok(succeed(&report(&new).to_string()));
         }
 
-        succeed(&format!(
+        Ok(succeed(&format!(
             "restored {} counters as of {}; now run\n  {}",
             new.counters,
             format_time(new.state_at),
             serve_instructions(&data, &restore_target, new.policy.as_deref())
-        ))
+        )))
     }
 }
 

@@ -11,6 +11,8 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
 use super::connection::{TlsArgs, TokenArgs};
+use super::wrong_address::unreachable_server;
+use super::{CommandResult, fail_with};
 use crate::build;
 use crate::load::{self, LoadPlan, LoadProgress, LoadReport, LoadTarget, StopCondition};
 
@@ -101,16 +103,13 @@ pub(super) struct Bench {
 }
 
 impl Bench {
-    pub(super) fn run(self) -> ExitCode {
+    pub(super) fn run(self) -> CommandResult {
         let stop_condition = match self.requests {
             Some(requests) => StopCondition::Requests(requests),
             None => StopCondition::Elapsed(Duration::from_secs(self.seconds.unwrap_or(5))),
         };
-        let read = self.tls.config().and_then(|tls| Ok((tls, self.token.read()?)));
-        let (tls, token) = match read {
-            Ok(read) => read,
-            Err(cause) => return super::fail(&cause.to_string()),
-        };
+        let tls = self.tls.config().map_err(fail_with)?;
+        let token = self.token.read().map_err(fail_with)?;
 
         let load = LoadPlan {
             servers: self.server.clone(),
@@ -136,17 +135,13 @@ impl Bench {
             bar.finish_and_clear();
         }
 
-        let report = match report {
-            Ok(report) => report,
-            Err(error) => {
-                return super::wrong_address::unreachable_server(&self.server.join(" or "), &error);
-            }
-        };
+        let report =
+            report.map_err(|error| unreachable_server(&self.server.join(" or "), &error))?;
 
         let text = if self.json { self.as_json(&report) } else { self.as_text(&report) };
         let _ = writeln!(std::io::stdout().lock(), "{text}");
         self.warn(&report);
-        if report.errors == 0 { ExitCode::SUCCESS } else { ExitCode::from(super::EXIT_FAILED) }
+        Ok(if report.errors == 0 { ExitCode::SUCCESS } else { ExitCode::from(super::EXIT_FAILED) })
     }
 
     /// Explains on stderr why the figures may not be those of the intended checks.

@@ -23,7 +23,7 @@ use super::members::{
     AddNodeArgs, IDLE_TIMEOUT, POLL_INTERVAL, RemoveNodeArgs, ReplaceNodeArgs, parse_member,
 };
 use super::text::{dash_if_empty, or_dash, pluralize, table};
-use super::{check_for_flag, fail, succeed, warn};
+use super::{CommandResult, check_for_flag, fail, succeed, warn};
 
 /// How old a node's view of another member can be. A problem must last this long to fail a check.
 const MEMBER_STATUS_AGE_MAX: Duration = Duration::from_secs(3);
@@ -236,14 +236,12 @@ struct Transfer {
 }
 
 impl Transfer {
-    fn run(self) -> ExitCode {
+    fn run(self) -> CommandResult {
         let Self { node, suspension, ask: client } = self;
-        if let Err(code) = check_for_flag(suspension.as_deref()) {
-            return code;
-        }
+        check_for_flag(suspension.as_deref())?;
         let body = bodies::TransferRequest { node, suspension };
         let answer = client.post_with_timeout("/v1/cluster/transfer", &body, IDLE_TIMEOUT);
-        client.show(answer, |response| transfer_text(&response))
+        Ok(client.show(answer, |response| transfer_text(&response)))
     }
 }
 
@@ -274,22 +272,20 @@ struct OutageOverrideArgs {
 }
 
 impl OutageOverrideArgs {
-    fn run(self) -> ExitCode {
+    fn run(self) -> CommandResult {
         let Self { api, answer, span, ask: client } = self;
-        if let Err(code) = check_for_flag(span.as_deref().filter(|_| answer != "off")) {
-            return code;
-        }
+        check_for_flag(span.as_deref().filter(|_| answer != "off"))?;
         if client.admin.has_several() {
-            return fail(
+            return Err(fail(
                 "an outage override applies to one node, but --admin lists several: run the \
                  command once for each node",
-            );
+            ));
         }
         let body = SetOutageOverride { api, answer, span };
         let set = client.post_with_timeout("/v1/cluster/emergency", &body, IDLE_TIMEOUT);
-        client.show(set, |SetOutageOverrideResponse { api, answer }| {
+        Ok(client.show(set, |SetOutageOverrideResponse { api, answer }| {
             format!("outage override for {api} on this node: {answer}")
-        })
+        }))
     }
 }
 
@@ -367,8 +363,8 @@ impl Init {
 }
 
 impl ClusterCommand {
-    pub(super) fn run(self) -> ExitCode {
-        match self.action {
+    pub(super) fn run(self) -> CommandResult {
+        Ok(match self.action {
             ClusterAction::Init(init) => init.run(),
             ClusterAction::Status(status) => status.run(),
             ClusterAction::Clock(Clock { repair: false, ask: client }) => {
@@ -378,12 +374,12 @@ impl ClusterCommand {
                 client.post_with_timeout("/v1/cluster/clock", &json!({}), IDLE_TIMEOUT),
                 clock_text,
             ),
-            ClusterAction::Emergency(outage_override) => outage_override.run(),
+            ClusterAction::Emergency(outage_override) => outage_override.run()?,
             ClusterAction::Forgive(forgive) => forgive.run(),
-            ClusterAction::Add(add) => add.run(),
+            ClusterAction::Add(add) => add.run()?,
             ClusterAction::Remove(remove) => remove.run(),
-            ClusterAction::Replace(replace) => replace.run(),
-            ClusterAction::Transfer(transfer) => transfer.run(),
+            ClusterAction::Replace(replace) => replace.run()?,
+            ClusterAction::Transfer(transfer) => transfer.run()?,
             ClusterAction::ResumePriorities(client) => {
                 let path = "/v1/cluster/resume-priorities";
                 let answer = client.post_with_timeout(path, &json!({}), IDLE_TIMEOUT);
@@ -399,7 +395,7 @@ impl ClusterCommand {
                     format!("took a snapshot; the log had {before}, and now has {after}")
                 })
             }
-        }
+        })
     }
 }
 

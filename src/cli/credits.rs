@@ -20,7 +20,7 @@ use super::overrides::format_key;
 use super::pages::{Page, Paging, more_hint};
 use super::request::Attribute;
 use super::text::{pluralize, printable, table};
-use super::{fail, warn};
+use super::{fail_with, warn};
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -185,7 +185,7 @@ impl CreditsCommand {
             CreditsAction::Export(export) => Ok(export.run::<Grants>()),
             CreditsAction::GiveUp(give_up) => give_up.run(),
         };
-        result.unwrap_or_else(|error| fail(&error.to_string()))
+        result.unwrap_or_else(fail_with)
     }
 }
 

@@ -1,8 +1,6 @@
 //! `tollkeeper explain` and `tollkeeper usage`: show why a request is allowed or denied, and what a
 //! subject has used. Neither command charges anything.
 
-use std::process::ExitCode;
-
 use clap::Args;
 use serde_json::{Map, Value, json};
 
@@ -10,11 +8,11 @@ use crate::admin::bodies::{ExplainReport, Forecast, LimitState, UsageReport};
 use crate::policy::maxima::VALUE_BYTES_MAX;
 
 use super::argument_error::ArgumentError;
-use super::fail;
 use super::http::AdminClient;
 use super::overrides::format_key;
 use super::request::{Attribute, Costs, RouteOrClass};
 use super::text::{dash_if_empty, duration, or_dash, table};
+use super::{CommandResult, fail_with};
 
 /// Show which limits apply to a request and why, with each limit's key and usage
 ///
@@ -89,11 +87,8 @@ pub(super) fn attributes_to_json(
 }
 
 impl Explain {
-    pub(super) fn run(self) -> ExitCode {
-        let attributes = match attributes_to_json(&self.attributes) {
-            Ok(attributes) => attributes,
-            Err(error) => return fail(&error.to_string()),
-        };
+    pub(super) fn run(self) -> CommandResult {
+        let attributes = attributes_to_json(&self.attributes).map_err(fail_with)?;
 
         let mut body = json!({ "api": self.api, "attributes": attributes });
         match &self.target {
@@ -108,26 +103,21 @@ impl Explain {
             body["cost"] = costs.into();
         }
 
-        self.node.show_with_exit_code(
-            self.node.post("/v1/explain", &body),
-            |report: ExplainReport| {
-                let code = match report.decision.as_deref() {
-                    Some("allow") => 0,
-                    Some(_) => EXIT_DENIED,
-                    None => EXIT_UNDECIDED,
-                };
-                (explain_text(&report), code)
-            },
-        )
+        let answer = self.node.post("/v1/explain", &body);
+        Ok(self.node.show_with_exit_code(answer, |report: ExplainReport| {
+            let code = match report.decision.as_deref() {
+                Some("allow") => 0,
+                Some(_) => EXIT_DENIED,
+                None => EXIT_UNDECIDED,
+            };
+            (explain_text(&report), code)
+        }))
     }
 }
 
 impl UsageArgs {
-    pub(super) fn run(self) -> ExitCode {
-        let mut attributes = match attributes_to_json(&self.attributes) {
-            Ok(attributes) => attributes,
-            Err(error) => return fail(&error.to_string()),
-        };
+    pub(super) fn run(self) -> CommandResult {
+        let mut attributes = attributes_to_json(&self.attributes).map_err(fail_with)?;
 
         let mut body = json!({ "api": self.api });
         for field in ["method", "path"] {
@@ -136,7 +126,7 @@ impl UsageArgs {
             }
         }
         body["attributes"] = attributes.into();
-        self.node.show(self.node.post("/v1/usage", &body), |report| usage_text(&report))
+        Ok(self.node.show(self.node.post("/v1/usage", &body), |report| usage_text(&report)))
     }
 }
 

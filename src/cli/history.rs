@@ -25,7 +25,7 @@ use super::explain::attributes_to_json;
 use super::http::{AdminClient, AdminError};
 use super::request::Attribute;
 use super::text::{pluralize, printable};
-use super::{EXIT_FAILED, fail, print_lines, print_note};
+use super::{CommandResult, EXIT_FAILED, fail, fail_with, print_lines, print_note};
 
 use omissions::Omissions;
 use period::parse_short_time;
@@ -238,19 +238,19 @@ impl ListArgs {
     }
 
     /// Builds the query, passes it to `list` and reports any error.
-    fn run(&self, list: impl FnOnce(&Self, HistoryQuery) -> Result<u8, ListError>) -> ExitCode {
-        let query = match self.customer.query() {
-            Ok(query) => self.with_period(query),
-            Err(code) => return code,
-        };
+    fn run(
+        &self,
+        list: impl FnOnce(&Self, HistoryQuery) -> Result<u8, ListError>,
+    ) -> CommandResult {
+        let query = self.with_period(self.customer.query()?);
         match list(self, query) {
-            Ok(code) => code.into(),
-            Err(ListError::Server(error)) => error.print(&self.customer.node),
+            Ok(code) => Ok(code.into()),
+            Err(ListError::Server(error)) => Err(error.print(&self.customer.node)),
             Err(ListError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
-                ExitCode::SUCCESS
+                Ok(ExitCode::SUCCESS)
             }
             Err(ListError::Output(error)) => {
-                fail(&format!("cannot write to standard output: {error}"))
+                Err(fail(&format!("cannot write to standard output: {error}")))
             }
         }
     }
@@ -258,20 +258,14 @@ impl ListArgs {
 
 impl CustomerArgs {
     fn query(&self) -> Result<HistoryQuery, ExitCode> {
-        let attributes =
-            attributes_to_json(&self.attributes).map_err(|error| fail(&error.to_string()))?;
+        let attributes = attributes_to_json(&self.attributes).map_err(fail_with)?;
         Ok(HistoryQuery { api: self.api.clone(), attributes, ..HistoryQuery::default() })
     }
 
-    fn erase(&self, only_if_final: bool) -> ExitCode {
-        let query = match self.query() {
-            Ok(query) => HistoryQuery { only_if_final, ..query },
-            Err(code) => return code,
-        };
-        self.node.show_with_exit_code(
-            self.node.post_with_timeout("/v1/history/erase", &query, PAGE_TIMEOUT),
-            describe_erasure,
-        )
+    fn erase(&self, only_if_final: bool) -> CommandResult {
+        let query = HistoryQuery { only_if_final, ..self.query()? };
+        let answer = self.node.post_with_timeout("/v1/history/erase", &query, PAGE_TIMEOUT);
+        Ok(self.node.show_with_exit_code(answer, describe_erasure))
     }
 }
 
@@ -325,7 +319,7 @@ fn describe_erasure(erase_response: EraseResponse) -> (String, u8) {
 }
 
 impl HistoryCommand {
-    pub(super) fn run(self) -> ExitCode {
+    pub(super) fn run(self) -> CommandResult {
         match self.command {
             Action::Totals(args) => args.run(),
             Action::Denials(args) => args.run(ListArgs::list_denials),

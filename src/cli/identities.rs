@@ -19,7 +19,7 @@ use crate::policy::ACCOUNT;
 use super::argument_error::ArgumentError;
 use super::bulk::{ExportArgs, ImportArgs};
 use super::confirmation::warn_if_unconfirmed;
-use super::fail;
+use super::fail_with;
 use super::http::{AdminClient, EXIT_NOT_FOUND};
 use super::pages::{Paging, more_hint};
 use super::request::Attribute;
@@ -140,7 +140,7 @@ impl IdentityCommand {
             IdentityAction::Export(export) => Ok(export.run::<Identities>()),
             IdentityAction::Remove(identity) => identity.remove(),
         };
-        result.unwrap_or_else(|error| fail(&error.to_string()))
+        result.unwrap_or_else(fail_with)
     }
 }
 

@@ -3,7 +3,6 @@
 use std::fmt::Display;
 use std::io::{self, BufWriter};
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -12,7 +11,7 @@ use crate::disk::log::{Position, TornTail};
 use crate::node::{self, InspectReport, ReplayedCommand};
 
 use super::cluster::share_holders_text;
-use super::{fail, print_lines, succeed};
+use super::{CommandResult, fail_with, print_lines, succeed};
 
 /// Inspect the Raft log of a stopped cluster node
 #[derive(Args)]
@@ -65,7 +64,7 @@ struct Inspect {
 }
 
 impl LogCommand {
-    pub(super) fn run(self) -> ExitCode {
+    pub(super) fn run(self) -> CommandResult {
         match self.action {
             LogAction::Inspect(inspect) => inspect.run(),
         }
@@ -73,7 +72,7 @@ impl LogCommand {
 }
 
 impl Inspect {
-    fn run(self) -> ExitCode {
+    fn run(self) -> CommandResult {
         let mut out = BufWriter::new(io::stdout());
         let on_command = move |replayed_command| {
             // A closed pipe is not an error.
@@ -82,12 +81,11 @@ impl Inspect {
         let on_command: Option<node::CommandCallback> =
             if self.commands { Some(Box::new(on_command)) } else { None };
 
-        let inspect_report = match node::inspect(&self.data, self.to, on_command) {
-            Ok(inspect_report) => inspect_report,
-            Err(error) => return fail(&error.to_string()),
-        };
+        let inspect_report = node::inspect(&self.data, self.to, on_command).map_err(fail_with)?;
         let json = self.json || self.commands;
-        succeed(&if json { as_json(&inspect_report).to_string() } else { as_text(&inspect_report) })
+        let text =
+            if json { as_json(&inspect_report).to_string() } else { as_text(&inspect_report) };
+        Ok(succeed(&text))
     }
 }
 

@@ -15,7 +15,7 @@ use crate::policy::parse_time;
 
 use super::argument_error::ArgumentError;
 use super::http::{AdminClient, AdminError, AdminResult};
-use super::{fail, succeed, warn};
+use super::{CommandResult, fail, succeed, warn};
 
 /// The timeout for an unresponsive node. The membership change itself may take longer.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -114,13 +114,11 @@ fn parse_replacement(
 }
 
 impl AddNodeArgs {
-    pub(super) fn run(self) -> ExitCode {
+    pub(super) fn run(self) -> CommandResult {
         let Self { member: (node, peer), timeout, ask: client } = self;
-        match add(&client, node, peer, timeout) {
-            Ok((_, answer)) if client.json => succeed(&answer),
-            Ok((node, _)) => succeed(&format!("node {node} has caught up and is now a voter")),
-            Err(code) => code,
-        }
+        let (node, json) = add(&client, node, peer, timeout)?;
+        let text = format!("node {node} has caught up and is now a voter");
+        Ok(succeed(if client.json { &json } else { &text }))
     }
 }
 
@@ -138,21 +136,17 @@ impl RemoveNodeArgs {
 }
 
 impl ReplaceNodeArgs {
-    pub(super) fn run(self) -> ExitCode {
+    pub(super) fn run(self) -> CommandResult {
         let old = self.old;
         let new = self.new.node;
-        match self.replace() {
-            Ok(gap) if self.ask.json => {
-                let mut report = json!(RemoveNodeResponse { removed: old, gap });
-                report["added"] = new.into();
-                succeed(&report.to_string())
-            }
-            Ok(gap) => succeed(&format!(
-                "node {new} has replaced node {old} and is now a voter{}",
-                gap_line(gap.as_ref())
-            )),
-            Err(code) => code,
+        let gap = self.replace()?;
+        if self.ask.json {
+            let mut report = json!(RemoveNodeResponse { removed: old, gap });
+            report["added"] = new.into();
+            return Ok(succeed(&report.to_string()));
         }
+        let gap = gap_line(gap.as_ref());
+        Ok(succeed(&format!("node {new} has replaced node {old} and is now a voter{gap}")))
     }
 
     /// Adds the new node before removing the old one, so that a mistake about the new node leaves

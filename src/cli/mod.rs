@@ -162,13 +162,18 @@ enum CliCommand {
     Man(manual::Man),
 }
 
+/// The exit code of a command. `Err` means that an error has been printed, so that `?` ends the
+/// command.
+type CommandResult = Result<ExitCode, ExitCode>;
+
 /// Runs the command named by the process's arguments.
 pub(crate) fn run() -> ExitCode {
+    run_command().unwrap_or_else(|code| code)
+}
+
+fn run_command() -> CommandResult {
     let mut arguments = std::env::args_os().collect();
-    let legacy_args = match legacy::LegacyArgs::rewrite(&mut arguments) {
-        Ok(legacy_args) => legacy_args,
-        Err(error) => return fail(&error.to_string()),
-    };
+    let legacy_args = legacy::LegacyArgs::rewrite(&mut arguments).map_err(fail_with)?;
 
     let parser = help::parser(&arguments);
     let mut warnings = variables::misspelling_warnings(&parser);
@@ -179,14 +184,12 @@ pub(crate) fn run() -> ExitCode {
     if !matches.as_ref().is_ok_and(|matches| matches.subcommand_name() == Some("serve")) {
         warnings.drain(..).for_each(|warning| warn(&warning));
     }
-    let cli = match matches.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
-        Ok(cli) => cli,
-        Err(error) => return report_usage_error(&tips::add_tip(error, &arguments)),
-    };
+    let cli = matches.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches));
+    let cli = cli.map_err(|error| report_usage_error(&tips::add_tip(error, &arguments)))?;
 
-    match cli.command {
+    Ok(match cli.command {
         CliCommand::Demo(demo) => demo.run(),
-        CliCommand::Serve(serve) => serve.run(legacy_args, &warnings),
+        CliCommand::Serve(serve) => serve.run(legacy_args, &warnings)?,
         CliCommand::Init(init) => init.run(),
         CliCommand::Check(check) => check.run(),
         CliCommand::Peek(peek) => peek.run(),
@@ -200,11 +203,11 @@ pub(crate) fn run() -> ExitCode {
         CliCommand::Prolong(prolong) => prolong.run(),
         CliCommand::Settle(settle) => settle.run(),
         CliCommand::Cancel(cancel) => cancel.run(),
-        CliCommand::Policy(policy) => policy.run(),
+        CliCommand::Policy(policy) => policy.run()?,
         CliCommand::Replay(replay) => replay.run(),
-        CliCommand::Explain(explain) => explain.run(),
-        CliCommand::Usage(usage) => usage.run(),
-        CliCommand::History(history) => history.run(),
+        CliCommand::Explain(explain) => explain.run()?,
+        CliCommand::Usage(usage) => usage.run()?,
+        CliCommand::History(history) => history.run()?,
         CliCommand::Override(overrides) => overrides.run(&legacy_args),
         CliCommand::Identity(identity) => identity.run(),
         CliCommand::Credits(credits) => credits.run(),
@@ -213,16 +216,16 @@ pub(crate) fn run() -> ExitCode {
         CliCommand::Top(top) => top.run(),
         CliCommand::Snapshot(snapshot) => snapshot.run(),
         CliCommand::Backup(backup) => backup.run(),
-        CliCommand::Restore(restore) => restore.run(),
-        CliCommand::Redis(redis) => redis.run(),
-        CliCommand::Cluster(cluster) => cluster.run(),
+        CliCommand::Restore(restore) => restore.run()?,
+        CliCommand::Redis(redis) => redis.run()?,
+        CliCommand::Cluster(cluster) => cluster.run()?,
         CliCommand::Chart(chart) => chart.run(),
         CliCommand::Cert(cert) => cert.run(),
-        CliCommand::Log(log) => log.run(),
-        CliCommand::Bench(bench) => bench.run(),
+        CliCommand::Log(log) => log.run()?,
+        CliCommand::Bench(bench) => bench.run()?,
         CliCommand::Completions(completions) => completions.run(),
         CliCommand::Man(man) => man.run(),
-    }
+    })
 }
 
 /// Prints an error or help text from clap. An error can quote arguments, so control characters are
@@ -280,6 +283,10 @@ fn warn(message: &str) {
 fn fail(message: &str) -> ExitCode {
     warn(message);
     ExitCode::from(EXIT_FAILED)
+}
+
+fn fail_with(error: impl std::error::Error) -> ExitCode {
+    fail(&error.to_string())
 }
 
 /// Prints `text` to standard output. Write errors, such as a closed pipe, are ignored.

@@ -19,7 +19,7 @@ use super::legacy::LegacyArgs;
 use super::pages::{Paging, more_hint};
 use super::request::Attribute;
 use super::text::{dash_if_empty, printable, table};
-use super::{fail, warn};
+use super::{fail_with, warn};
 
 #[derive(Debug, thiserror::Error)]
 enum OverrideArgsError {
@@ -172,7 +172,7 @@ impl OverrideCommand {
             OverrideAction::Export(export) => Ok(export.run::<Overrides>()),
             OverrideAction::Remove(remove) => remove.run(legacy_args.removal_word()),
         };
-        result.unwrap_or_else(|error| fail(&error.to_string()))
+        result.unwrap_or_else(fail_with)
     }
 }
 

@@ -20,9 +20,9 @@ use crate::policy::{
     self, Policy, Source, TestFailure, TestOutcome, TestReport, printable_toml, version_text,
 };
 
-use super::EXIT_FAILED;
 use super::http::AdminClient;
 use super::import::ImportEnvoy;
+use super::{CommandResult, EXIT_FAILED};
 
 use apply::{Apply, Rollback};
 pub(super) use diff::parse_diff_of_files;
@@ -193,16 +193,16 @@ struct Sources {
 }
 
 impl PolicyCommand {
-    pub(super) fn run(self) -> ExitCode {
+    pub(super) fn run(self) -> CommandResult {
         match self.action {
-            PolicyAction::Check { sources, customers } => sources.check(customers),
-            PolicyAction::Test(sources) => sources.test(),
+            PolicyAction::Check { sources, customers } => Ok(sources.check(customers)),
+            PolicyAction::Test(sources) => Ok(sources.test()),
             PolicyAction::Show(show) => show.run(),
-            PolicyAction::Diff { old, new, node } => diff::run(&old, new.as_deref(), &node),
+            PolicyAction::Diff { old, new, node } => Ok(diff::run(&old, new.as_deref(), &node)),
             PolicyAction::Import { from: ImportFrom::Envoy(files) } => import_envoy(&files),
-            PolicyAction::Apply(apply) => apply.run().unwrap_or_else(|code| code),
-            PolicyAction::History(node) => stored::print_history(&node),
-            PolicyAction::Rollback(rollback) => rollback.run().unwrap_or_else(|code| code),
+            PolicyAction::Apply(apply) => apply.run(),
+            PolicyAction::History(node) => Ok(stored::print_history(&node)),
+            PolicyAction::Rollback(rollback) => rollback.run(),
         }
     }
 }
@@ -290,11 +290,8 @@ impl Sources {
 }
 
 impl Show {
-    fn run(self) -> ExitCode {
-        let policy = match self.load_policy() {
-            Ok(policy) => policy,
-            Err(code) => return code,
-        };
+    fn run(self) -> CommandResult {
+        let policy = self.load_policy()?;
 
         let files = policy.sources().iter();
         let text = if self.node.json {
@@ -309,7 +306,7 @@ impl Show {
             files.map(|(name, text)| format!("# {name}\n{text}\n")).collect()
         };
         print(&text);
-        ExitCode::SUCCESS
+        Ok(ExitCode::SUCCESS)
     }
 
     fn load_policy(&self) -> Result<Policy, ExitCode> {
@@ -326,17 +323,13 @@ impl Show {
     }
 }
 
-fn import_envoy(files: &ImportEnvoy) -> ExitCode {
-    let text = match files.run() {
-        Ok(text) => text,
-        Err(code) => return code,
-    };
+fn import_envoy(files: &ImportEnvoy) -> CommandResult {
+    let text = files.run()?;
     let _ = write!(io::stdout().lock(), "{}", printable_toml(&text));
     // Catches what the converter does not check, such as names that are too long.
-    match compile(&[Source { name: "the imported policy", text: &text }]) {
-        Ok(_) => ExitCode::SUCCESS,
-        Err(error) => error.print(),
-    }
+    compile(&[Source { name: "the imported policy", text: &text }])
+        .map_err(|error| error.print())?;
+    Ok(ExitCode::SUCCESS)
 }
 
 fn outcome_as_json(outcome: &TestOutcome) -> Value {

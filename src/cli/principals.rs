@@ -16,7 +16,7 @@ use crate::node;
 use crate::policy::{ANONYMOUS, Permissions, PrincipalError, parse_token};
 use crate::tls::sha256;
 
-use super::fail;
+use super::fail_with;
 use super::http::{AdminClient, AdminResult, EXIT_NOT_FOUND};
 use super::text::table;
 
@@ -97,7 +97,7 @@ struct RemovePrincipalArgs {
 impl PrincipalCommand {
     pub(super) fn run(self) -> ExitCode {
         match self.action {
-            PrincipalAction::Add(add) => add.run().unwrap_or_else(|error| fail(&error.to_string())),
+            PrincipalAction::Add(add) => add.run().unwrap_or_else(fail_with),
             PrincipalAction::List(node) => node.show(node.get("/v1/principals"), list_text),
             PrincipalAction::Remove(remove) => remove.run(),
         }

@@ -20,7 +20,7 @@ use crate::tls::blocking::config_with_system_roots;
 
 use super::connection::{TlsArgs, TokenArgs};
 use super::text::pluralize;
-use super::{fail, print_note, succeed};
+use super::{CommandResult, fail, fail_with, print_note, succeed};
 
 const EXIT_INCOMPLETE: u8 = 1;
 
@@ -91,12 +91,9 @@ struct Import {
 }
 
 impl RedisCommand {
-    pub(super) fn run(self) -> ExitCode {
+    pub(super) fn run(self) -> CommandResult {
         let RedisAction::Import(import) = self.action;
-        let (mut copier, server) = match import.connect() {
-            Ok(connected) => connected,
-            Err(error) => return fail(&error.to_string()),
-        };
+        let (mut copier, server) = import.connect().map_err(fail_with)?;
 
         let copied = if import.only_this_node {
             source::copy_local_keys(&mut copier, server)
@@ -106,8 +103,8 @@ impl RedisCommand {
         copier.bar.finish_and_clear();
 
         match copied {
-            Ok(()) => import.report(&copier.tally),
-            Err(error) => import.report_abort(copier.tally, &error),
+            Ok(()) => Ok(import.report(&copier.tally)),
+            Err(error) => Err(import.report_abort(copier.tally, &error)),
         }
     }
 }

@@ -12,9 +12,9 @@ use crate::config::{Config, ConfigError, RawSettings, StartSnapshot};
 use crate::node::{self, ReadyNode, RestoreFrom};
 
 use super::demo::orphans::exit_with_demo;
-use super::fail;
 use super::legacy::{LegacyArgs, warn_invalid_log_levels};
 use super::next_steps::next_steps;
+use super::{CommandResult, fail_with};
 
 #[derive(Debug, thiserror::Error)]
 enum SettingsError {
@@ -49,7 +49,7 @@ pub(super) struct Serve {
 }
 
 impl Serve {
-    pub(super) fn run(self, legacy_args: LegacyArgs, warnings: &[String]) -> ExitCode {
+    pub(super) fn run(self, legacy_args: LegacyArgs, warnings: &[String]) -> CommandResult {
         if let Some(directory) = &self.flags.demo_directory {
             exit_with_demo(directory.clone());
         }
@@ -58,10 +58,7 @@ impl Serve {
         for warning in warnings {
             tracing::warn!("{warning}");
         }
-        let config = match self.config(legacy_args) {
-            Ok(config) => config,
-            Err(error) => return fail(&error.to_string()),
-        };
+        let config = self.config(legacy_args).map_err(fail_with)?;
 
         if config.ignores_leader_priorities() {
             tracing::warn!(
@@ -73,10 +70,8 @@ impl Serve {
             None | Some(StartSnapshot::Latest) => RestoreFrom::Latest,
             Some(StartSnapshot::Previous) => RestoreFrom::Previous,
         };
-        match node::run(&config, restore, print_ready_line) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => fail(&error.to_string()),
-        }
+        node::run(&config, restore, print_ready_line).map_err(fail_with)?;
+        Ok(ExitCode::SUCCESS)
     }
 
     /// Merges the flags with the `--config` file, and validates the result.

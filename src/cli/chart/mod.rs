@@ -20,7 +20,7 @@ use clap::{Args, Subcommand};
 
 use crate::node::StartError;
 
-use super::{fail, succeed, warn};
+use super::{fail_with, succeed, warn};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -66,7 +66,7 @@ impl ChartCommand {
             Step::Members(members) => members.run(),
             Step::Restore(restore) => restore.run(),
         };
-        result.map_or_else(|error| fail(&error.to_string()), |()| succeed("done"))
+        result.map_or_else(fail_with, |()| succeed("done"))
     }
 }
 

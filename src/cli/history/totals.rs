@@ -5,14 +5,12 @@
 //! have been inexact. Its *direction* says whether the total may be too low, too high or either.
 //! Rows go to standard output, and notes to standard error.
 
-use std::process::ExitCode;
-
 use clap::Args;
 use serde_json::json;
 
 use crate::admin::bodies::{GapRow, HistoryQuery, LimitGap, TotalList, TotalRow};
-use crate::cli::print_note;
 use crate::cli::text::pluralize;
+use crate::cli::{CommandResult, print_note};
 
 use super::gaps::GapList;
 use super::printer::{HistoryRow, Printer};
@@ -50,7 +48,7 @@ pub(super) struct TotalsArgs {
 }
 
 impl TotalsArgs {
-    pub(super) fn run(self) -> ExitCode {
+    pub(super) fn run(self) -> CommandResult {
         let Self { list, month, ended_after, limit } = self;
         list.run(|list, query| {
             print(list, HistoryQuery { month, ended_after, limit_name: limit, ..query })

@@ -20,7 +20,7 @@ use crate::admin::bodies::{
     PolicyHistoryReport,
 };
 use crate::cli::http::{AdminClient, AdminError, AdminResult};
-use crate::cli::{fail, parse_duration_arg, succeed, warn};
+use crate::cli::{CommandResult, fail, parse_duration_arg, succeed, warn};
 use crate::policy::{Policy, version_text};
 
 use super::loading::{DUMMY_SEED, load_with_files};
@@ -100,7 +100,7 @@ struct RunningPolicy {
 type JsonFields = Map<String, Value>;
 
 impl Apply {
-    pub(super) fn run(&self) -> Result<ExitCode, ExitCode> {
+    pub(super) fn run(&self) -> CommandResult {
         let (policy, texts) =
             load_with_files(&self.path, &DUMMY_SEED).map_err(|error| error.print())?;
         print_warnings(&policy);
@@ -237,7 +237,7 @@ impl Apply {
 }
 
 impl Rollback {
-    pub(super) fn run(&self) -> Result<ExitCode, ExitCode> {
+    pub(super) fn run(&self) -> CommandResult {
         let client = &self.client;
         let node = &client.node;
         let history = read_history(node).map_err(|error| error.print(node))?.0;
