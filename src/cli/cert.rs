@@ -61,14 +61,8 @@ enum CertError {
 ///
 /// Each certificate is written to a new subdirectory of the current directory. Existing files are
 /// never overwritten.
-#[derive(Args)]
-pub(super) struct CertCommand {
-    #[command(subcommand)]
-    action: CertAction,
-}
-
 #[derive(Subcommand)]
-enum CertAction {
+pub(super) enum CertCommand {
     /// Create a certificate authority (CA) for your servers and clients to trust
     ///
     /// Anyone with the CA's key can issue certificates for any server or client. Do not store the
@@ -84,7 +78,7 @@ enum CertAction {
 }
 
 #[derive(Args)]
-struct Ca {
+pub(super) struct Ca {
     #[command(flatten)]
     authority: Authority,
     /// Days until the CA expires, which invalidates all of its certificates
@@ -93,7 +87,7 @@ struct Ca {
 }
 
 #[derive(Args)]
-struct NodeArgs {
+pub(super) struct NodeArgs {
     /// DNS names and IP addresses at which clients and peers reach the server. For a cluster node,
     /// prefix them with the node id
     #[arg(required = true, value_name = "[N=]HOST[,HOST]")]
@@ -108,7 +102,7 @@ struct NodeArgs {
 }
 
 #[derive(Args)]
-struct ClientArgs {
+pub(super) struct ClientArgs {
     /// Name of the client: letters, digits and hyphens
     #[arg(value_parser = parse_client_name)]
     name: String,
@@ -175,10 +169,10 @@ fn parse_client_name(text: &str) -> Result<String, CertError> {
 
 impl CertCommand {
     pub(super) fn run(self) -> ExitCode {
-        let result = match self.action {
-            CertAction::Ca(ca) => ca.create(),
-            CertAction::Node(node) => node.create(),
-            CertAction::Client(client) => client.create(),
+        let result = match self {
+            Self::Ca(ca) => ca.create(),
+            Self::Node(node) => node.create(),
+            Self::Client(client) => client.create(),
         };
         match result {
             Ok(text) => succeed(&text),

@@ -34,14 +34,8 @@ const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);
 const EXIT_DEGRADED: u8 = 1;
 
 /// Create, inspect and repair a cluster, and manage its members
-#[derive(Args)]
-pub(super) struct ClusterCommand {
-    #[command(subcommand)]
-    action: ClusterAction,
-}
-
 #[derive(Subcommand)]
-enum ClusterAction {
+pub(super) enum ClusterCommand {
     /// Create a cluster from nodes that are waiting to join one
     ///
     /// First start each node with `serve --cluster NAME --node-id N --data DIR` and an empty DIR.
@@ -154,7 +148,7 @@ enum ClusterAction {
 }
 
 #[derive(Args)]
-struct Init {
+pub(super) struct Init {
     /// A node's id, and the address at which its peers reach it. Repeat for each node
     #[arg(long = "member", value_name = "N=HOST:PORT", required = true, value_parser = parse_member)]
     members: Vec<(u64, String)>,
@@ -163,7 +157,7 @@ struct Init {
 }
 
 #[derive(Args)]
-struct Status {
+pub(super) struct Status {
     /// Exit 1 if the cluster is degraded: there is no leader, a node in --admin has an alarm, or a
     /// member is unreachable, is not ready or has a disk alarm
     #[arg(long)]
@@ -223,7 +217,7 @@ fn degradations(status: &ClusterStatus) -> Vec<String> {
 }
 
 #[derive(Args)]
-struct Transfer {
+pub(super) struct Transfer {
     /// Node id of the new leader [default: a node that has caught up, chosen by priority and then
     /// by distance]
     #[arg(value_name = "N")]
@@ -246,7 +240,7 @@ impl Transfer {
 }
 
 #[derive(Args)]
-struct Clock {
+pub(super) struct Clock {
     /// Set the cluster's time to that of the majority of machines. Windows that would then be in
     /// the future become the current windows, and customers keep their usage
     #[arg(long)]
@@ -256,7 +250,7 @@ struct Clock {
 }
 
 #[derive(Args)]
-struct OutageOverrideArgs {
+pub(super) struct OutageOverrideArgs {
     /// Name of the API
     api: String,
     /// Decision for the API's requests: `allow` fails open, `deny` fails closed, and `off` reverts
@@ -290,7 +284,7 @@ impl OutageOverrideArgs {
 }
 
 #[derive(Args)]
-struct Forgive {
+pub(super) struct Forgive {
     /// Name of the limit, qualified by its API
     #[arg(value_name = "API.LIMIT")]
     limit: String,
@@ -310,7 +304,7 @@ impl Forgive {
 }
 
 #[derive(Args)]
-struct Recover {
+pub(super) struct Recover {
     /// Data directory of the surviving node
     #[arg(long, value_name = "DIR", env = "TOLLKEEPER_DATA")]
     data: PathBuf,
@@ -364,29 +358,29 @@ impl Init {
 
 impl ClusterCommand {
     pub(super) fn run(self) -> CommandResult {
-        Ok(match self.action {
-            ClusterAction::Init(init) => init.run(),
-            ClusterAction::Status(status) => status.run(),
-            ClusterAction::Clock(Clock { repair: false, ask: client }) => {
+        Ok(match self {
+            Self::Init(init) => init.run(),
+            Self::Status(status) => status.run(),
+            Self::Clock(Clock { repair: false, ask: client }) => {
                 client.show(client.get("/v1/cluster"), clock_text)
             }
-            ClusterAction::Clock(Clock { ask: client, .. }) => client.show(
+            Self::Clock(Clock { ask: client, .. }) => client.show(
                 client.post_with_timeout("/v1/cluster/clock", &json!({}), IDLE_TIMEOUT),
                 clock_text,
             ),
-            ClusterAction::Emergency(outage_override) => outage_override.run()?,
-            ClusterAction::Forgive(forgive) => forgive.run(),
-            ClusterAction::Add(add) => add.run()?,
-            ClusterAction::Remove(remove) => remove.run(),
-            ClusterAction::Replace(replace) => replace.run()?,
-            ClusterAction::Transfer(transfer) => transfer.run()?,
-            ClusterAction::ResumePriorities(client) => {
+            Self::Emergency(outage_override) => outage_override.run()?,
+            Self::Forgive(forgive) => forgive.run(),
+            Self::Add(add) => add.run()?,
+            Self::Remove(remove) => remove.run(),
+            Self::Replace(replace) => replace.run()?,
+            Self::Transfer(transfer) => transfer.run()?,
+            Self::ResumePriorities(client) => {
                 let path = "/v1/cluster/resume-priorities";
                 let answer = client.post_with_timeout(path, &json!({}), IDLE_TIMEOUT);
                 client.show(answer, |_: Value| "leader priorities are active".to_owned())
             }
-            ClusterAction::Recover(recover) => recover.run(),
-            ClusterAction::Snapshot(client) => {
+            Self::Recover(recover) => recover.run(),
+            Self::Snapshot(client) => {
                 let answer =
                     client.post_with_timeout("/v1/cluster/snapshot", &json!({}), IDLE_TIMEOUT);
                 client.show(answer, |compact_response: CompactResponse| {

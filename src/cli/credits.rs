@@ -27,14 +27,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Manage the credit balances of limits with `prepaid = true`
 ///
 /// Requires the `credits` permission.
-#[derive(Args)]
-pub(super) struct CreditsCommand {
-    #[command(subcommand)]
-    action: CreditsAction,
-}
-
 #[derive(Subcommand)]
-enum CreditsAction {
+pub(super) enum CreditsCommand {
     /// Grant credits to a customer
     ///
     /// Grants are idempotent: repeating one changes nothing, and also exits 0. Exits 2 if the id
@@ -75,7 +69,7 @@ enum CreditsAction {
 }
 
 #[derive(Args)]
-struct GrantArgs {
+pub(super) struct GrantArgs {
     /// Name of the prepaid limit, as API.LIMIT
     limit: PrepaidName,
     /// The customer (a value for each attribute in the limit's `per`), followed by the number of
@@ -96,7 +90,7 @@ struct GrantArgs {
 }
 
 #[derive(Args)]
-struct RevokeArgs {
+pub(super) struct RevokeArgs {
     /// Name of the prepaid limit, as API.LIMIT
     limit: PrepaidName,
     /// Id of the grant to revoke
@@ -111,7 +105,7 @@ struct RevokeArgs {
 }
 
 #[derive(Args)]
-struct StatementArgs {
+pub(super) struct StatementArgs {
     /// Name of the prepaid limit, as API.LIMIT
     limit: PrepaidName,
     /// The customer, as in `credits grant`, or @hash=HASH from `credits list` or a webhook event
@@ -122,7 +116,7 @@ struct StatementArgs {
 }
 
 #[derive(Args)]
-struct BalancesArgs {
+pub(super) struct BalancesArgs {
     /// List only the balances of this API or limit
     #[arg(value_name = "API|API.LIMIT")]
     only: Option<String>,
@@ -133,7 +127,7 @@ struct BalancesArgs {
 }
 
 #[derive(Args)]
-struct DeleteBalancesArgs {
+pub(super) struct DeleteBalancesArgs {
     /// Name of the prepaid limit, as API.LIMIT
     limit: PrepaidName,
     /// Confirm that all customers of the limit lose their credits
@@ -176,14 +170,14 @@ impl FromStr for PrepaidName {
 
 impl CreditsCommand {
     pub(super) fn run(self) -> ExitCode {
-        let result = match self.action {
-            CreditsAction::Grant(grant) => grant.run(),
-            CreditsAction::Revoke(revoke) => Ok(revoke.run()),
-            CreditsAction::Show(show) => show.run(),
-            CreditsAction::List(list) => Ok(list.run()),
-            CreditsAction::Import(import) => Ok(import.run::<Grants>("")),
-            CreditsAction::Export(export) => Ok(export.run::<Grants>()),
-            CreditsAction::GiveUp(give_up) => give_up.run(),
+        let result = match self {
+            Self::Grant(grant) => grant.run(),
+            Self::Revoke(revoke) => Ok(revoke.run()),
+            Self::Show(show) => show.run(),
+            Self::List(list) => Ok(list.run()),
+            Self::Import(import) => Ok(import.run::<Grants>("")),
+            Self::Export(export) => Ok(export.run::<Grants>()),
+            Self::GiveUp(give_up) => give_up.run(),
         };
         result.unwrap_or_else(fail_with)
     }

@@ -38,14 +38,8 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 const EXIT_INCOMPLETE: u8 = 1;
 
 /// Show or erase customers' usage totals and denials
-#[derive(Args)]
-pub(super) struct HistoryCommand {
-    #[command(subcommand)]
-    command: Action,
-}
-
 #[derive(Subcommand)]
-enum Action {
+pub(super) enum HistoryCommand {
     /// Show usage totals by customer and window, for limits with a retention period (`keep`)
     #[command(after_help = "Examples:
   tollkeeper history totals shop account=acme
@@ -75,7 +69,7 @@ enum Action {
 }
 
 #[derive(Args)]
-struct CustomerArgs {
+pub(super) struct CustomerArgs {
     /// Name of the API
     api: String,
     /// Attributes of one customer, such as account=acme, or @hash=HASH
@@ -86,7 +80,7 @@ struct CustomerArgs {
 }
 
 #[derive(Args)]
-struct ListArgs {
+pub(super) struct ListArgs {
     #[command(flatten)]
     customer: CustomerArgs,
     /// List only rows that extend to this time or later: 10min (ago), 14:03, '2026-11-30 14:03', a
@@ -320,11 +314,11 @@ fn describe_erasure(erase_response: EraseResponse) -> (String, u8) {
 
 impl HistoryCommand {
     pub(super) fn run(self) -> CommandResult {
-        match self.command {
-            Action::Totals(args) => args.run(),
-            Action::Denials(args) => args.run(ListArgs::list_denials),
-            Action::Shadow(args) => args.run(ListArgs::list_shadow_denials),
-            Action::Erase { customer, only_if_final } => customer.erase(only_if_final),
+        match self {
+            Self::Totals(args) => args.run(),
+            Self::Denials(args) => args.run(ListArgs::list_denials),
+            Self::Shadow(args) => args.run(ListArgs::list_shadow_denials),
+            Self::Erase { customer, only_if_final } => customer.erase(only_if_final),
         }
     }
 }

@@ -44,14 +44,8 @@ enum IdentityArgsError {
 }
 
 /// Map API keys and sessions to accounts, and manage account tiers and attributes
-#[derive(Args)]
-pub(super) struct IdentityCommand {
-    #[command(subcommand)]
-    action: IdentityAction,
-}
-
 #[derive(Subcommand)]
-enum IdentityAction {
+pub(super) enum IdentityCommand {
     /// Map an API key or session to an account, or set an account's tier and attributes
     ///
     /// The tier applies to all of the account's keys, as do attributes that the policy declares
@@ -93,7 +87,7 @@ enum IdentityAction {
 }
 
 #[derive(Args)]
-struct IdentityArgs {
+pub(super) struct IdentityArgs {
     /// Identity, as name=value. To hide the value from other users of this machine, use `@FILE` to
     /// read it from a file, or `@-` for standard input. `put` also takes account=… and optionally
     /// tier=…. Specify the API first if several APIs use the attribute
@@ -104,7 +98,7 @@ struct IdentityArgs {
 }
 
 #[derive(Args)]
-struct List {
+pub(super) struct List {
     /// List only this API's identities
     api: Option<String>,
     /// List accounts that have a tier, instead of identities
@@ -121,10 +115,10 @@ struct List {
 
 impl IdentityCommand {
     pub(super) fn run(self) -> ExitCode {
-        let result = match self.action {
-            IdentityAction::Put(identity) => identity.put(),
-            IdentityAction::Get(identity) => identity.get(),
-            IdentityAction::List(List { api, accounts, attributes, paging, node }) => {
+        let result = match self {
+            Self::Put(identity) => identity.put(),
+            Self::Get(identity) => identity.get(),
+            Self::List(List { api, accounts, attributes, paging, node }) => {
                 // Two reserved values of the `attribute` filter select account records.
                 let filter = if accounts {
                     Some(ACCOUNT)
@@ -136,9 +130,9 @@ impl IdentityCommand {
                 let select = [("api", api.as_deref()), ("attribute", filter)];
                 Ok(node.show(paging.read(&node, &select), |all| list_text(&all)))
             }
-            IdentityAction::Import(import) => Ok(import.run::<Identities>(NO_AUTHOR)),
-            IdentityAction::Export(export) => Ok(export.run::<Identities>()),
-            IdentityAction::Remove(identity) => identity.remove(),
+            Self::Import(import) => Ok(import.run::<Identities>(NO_AUTHOR)),
+            Self::Export(export) => Ok(export.run::<Identities>()),
+            Self::Remove(identity) => identity.remove(),
         };
         result.unwrap_or_else(fail_with)
     }

@@ -14,14 +14,8 @@ use super::cluster::share_holders_text;
 use super::{CommandResult, fail_with, print_lines, succeed};
 
 /// Inspect the Raft log of a stopped cluster node
-#[derive(Args)]
-pub(super) struct LogCommand {
-    #[command(subcommand)]
-    action: LogAction,
-}
-
 #[derive(Subcommand)]
-enum LogAction {
+pub(super) enum LogCommand {
     /// Replay a stopped node's Raft log and summarize the results
     ///
     /// The node must be stopped, because this command locks its data directory. The only change to
@@ -47,7 +41,7 @@ enum LogAction {
 }
 
 #[derive(Args)]
-struct Inspect {
+pub(super) struct Inspect {
     /// The node's data directory
     #[arg(long, value_name = "DIR", env = "TOLLKEEPER_DATA")]
     data: PathBuf,
@@ -65,8 +59,8 @@ struct Inspect {
 
 impl LogCommand {
     pub(super) fn run(self) -> CommandResult {
-        match self.action {
-            LogAction::Inspect(inspect) => inspect.run(),
+        match self {
+            Self::Inspect(inspect) => inspect.run(),
         }
     }
 }

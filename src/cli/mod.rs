@@ -83,7 +83,7 @@ struct Cli {
 }
 
 // `about` and not a doc comment: a doc comment here would replace the long help text on each
-// command's struct.
+// command's type.
 #[derive(Subcommand)]
 enum CliCommand {
     #[command(about = "Watch a three-node cluster enforce a limit through a leader failover")]
@@ -117,6 +117,7 @@ enum CliCommand {
     #[command(about = "Cancel a reservation and refund its units")]
     Cancel(reservation::Cancel),
     #[command(about = "Check, test, compare, import and apply policies")]
+    #[command(subcommand)]
     Policy(policy::PolicyCommand),
     #[command(about = "Replay access logs against a policy to preview denials and suggest limits")]
     Replay(Box<replay::ReplayArgs>),
@@ -125,34 +126,45 @@ enum CliCommand {
     #[command(about = "Show one subject's current usage of each limit")]
     Usage(explain::UsageArgs),
     #[command(about = "Show customers' past usage and denials")]
+    #[command(subcommand)]
     History(history::HistoryCommand),
     #[command(about = "Change or disable a limit for specific keys or all keys", name = "override")]
+    #[command(subcommand)]
     Override(overrides::OverrideCommand),
     #[command(about = "Map API keys and sessions to accounts and tiers")]
+    #[command(subcommand)]
     Identity(identities::IdentityCommand),
     #[command(about = "Grant, revoke and show prepaid credits")]
+    #[command(subcommand)]
     Credits(credits::CreditsCommand),
     #[command(about = "Manage clients, their permissions and their tokens")]
+    #[command(subcommand)]
     Principal(principals::PrincipalCommand),
     #[command(about = "Show a server's policy, counters, rates and connections")]
     Status(status::StatusArgs),
     #[command(about = "Monitor rates, top offenders, limits and nodes")]
     Top(top::Top),
     #[command(about = "Inspect a snapshot file, or take a snapshot now")]
+    #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
     #[command(about = "Back up a running server or cluster to a file")]
     Backup(backup::Backup),
     #[command(about = "Restore a backup to a data directory, for a server or a new cluster")]
     Restore(backup::RestoreArgs),
     #[command(about = "Import rate-limiter keys from Redis")]
+    #[command(subcommand)]
     Redis(redis::RedisCommand),
     #[command(about = "Create and inspect a cluster, and add or remove nodes")]
+    #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
     #[command(about = "Run a step of the Helm chart's jobs", hide = true)]
+    #[command(subcommand)]
     Chart(chart::ChartCommand),
     #[command(about = "Generate TLS certificates")]
+    #[command(subcommand)]
     Cert(cert::CertCommand),
     #[command(about = "Inspect the Raft log of a stopped cluster node")]
+    #[command(subcommand)]
     Log(log::LogCommand),
     #[command(about = "Measure a server's throughput and latency")]
     Bench(bench::Bench),

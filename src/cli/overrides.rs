@@ -36,14 +36,8 @@ enum OverrideArgsError {
 }
 
 /// Change or disable a limit for specific keys or all keys, optionally until a given time
-#[derive(Args)]
-pub(super) struct OverrideCommand {
-    #[command(subcommand)]
-    action: OverrideAction,
-}
-
 #[derive(Subcommand)]
-enum OverrideAction {
+pub(super) enum OverrideCommand {
     /// Override a key's quota, block the key, or disable a limit
     ///
     /// The override takes effect on the next check. It replaces existing overrides for the same
@@ -87,7 +81,7 @@ enum OverrideAction {
 }
 
 #[derive(Args)]
-struct ListArgs {
+pub(super) struct ListArgs {
     #[command(flatten)]
     paging: Paging,
     #[command(flatten)]
@@ -95,7 +89,7 @@ struct ListArgs {
 }
 
 #[derive(Args)]
-struct SetOverrideArgs {
+pub(super) struct SetOverrideArgs {
     /// Limit to override: API.LIMIT, API.LIMIT.WINDOW for one window, or API.* for all of the API's
     /// limits
     limit: String,
@@ -124,7 +118,7 @@ struct SetOverrideArgs {
 }
 
 #[derive(Args)]
-struct RemoveOverrideArgs {
+pub(super) struct RemoveOverrideArgs {
     /// The limit, as in `override set`
     limit: String,
     /// The key, as in `override set`
@@ -144,7 +138,7 @@ struct RemoveOverrideArgs {
 }
 
 #[derive(Args)]
-struct AuthorArg {
+pub(super) struct AuthorArg {
     /// Author of the change, for the audit log. `override list` shows each override's author
     #[arg(
         long = "who",
@@ -161,16 +155,14 @@ const MODES: [&str; 3] = ["off", "shadow", "enforce"];
 
 impl OverrideCommand {
     pub(super) fn run(self, legacy_args: &LegacyArgs) -> ExitCode {
-        let result = match self.action {
-            OverrideAction::Set(set) => set.run(),
-            OverrideAction::List(ListArgs { paging, node }) => {
+        let result = match self {
+            Self::Set(set) => set.run(),
+            Self::List(ListArgs { paging, node }) => {
                 Ok(node.show(paging.read(&node, &[]), list_text))
             }
-            OverrideAction::Import { import, by: author_arg } => {
-                Ok(import.run::<Overrides>(&author_arg.who))
-            }
-            OverrideAction::Export(export) => Ok(export.run::<Overrides>()),
-            OverrideAction::Remove(remove) => remove.run(legacy_args.removal_word()),
+            Self::Import { import, by: author_arg } => Ok(import.run::<Overrides>(&author_arg.who)),
+            Self::Export(export) => Ok(export.run::<Overrides>()),
+            Self::Remove(remove) => remove.run(legacy_args.removal_word()),
         };
         result.unwrap_or_else(fail_with)
     }

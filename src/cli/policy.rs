@@ -34,14 +34,8 @@ use stored::{RUNNING, load_argument, load_stored};
 const EXIT_TESTS_FAILED: u8 = 1;
 
 /// Check, test, compare, import, apply and roll back policies
-#[derive(Args)]
-pub(super) struct PolicyCommand {
-    #[command(subcommand)]
-    action: PolicyAction,
-}
-
 #[derive(Subcommand)]
-enum PolicyAction {
+pub(super) enum PolicyCommand {
     /// Validate policies and print a summary or their errors
     ///
     /// Prints one line per API, followed by the attributes that the policy reads, whether each is
@@ -149,7 +143,7 @@ enum PolicyAction {
 }
 
 #[derive(Subcommand)]
-enum ImportFrom {
+pub(super) enum ImportFrom {
     /// Convert envoyproxy/ratelimit rules
     ///
     /// Reads YAML files, ConfigMaps and Helm chart values, and prints one policy with an API per
@@ -165,7 +159,7 @@ enum ImportFrom {
 }
 
 #[derive(Args)]
-struct Show {
+pub(super) struct Show {
     /// Policy file or directory, `running`, or a number or version from `tollkeeper policy history`
     /// [default: the built-in example]
     #[arg(value_name = "POLICY")]
@@ -181,7 +175,7 @@ struct Show {
 }
 
 #[derive(Args)]
-struct Sources {
+pub(super) struct Sources {
     /// Policies to load. Each is a file, or a directory whose *.toml files form one policy
     /// [default: the built-in example]
     #[arg(value_name = "FILE|DIR")]
@@ -194,15 +188,15 @@ struct Sources {
 
 impl PolicyCommand {
     pub(super) fn run(self) -> CommandResult {
-        match self.action {
-            PolicyAction::Check { sources, customers } => Ok(sources.check(customers)),
-            PolicyAction::Test(sources) => Ok(sources.test()),
-            PolicyAction::Show(show) => show.run(),
-            PolicyAction::Diff { old, new, node } => Ok(diff::run(&old, new.as_deref(), &node)),
-            PolicyAction::Import { from: ImportFrom::Envoy(files) } => import_envoy(&files),
-            PolicyAction::Apply(apply) => apply.run(),
-            PolicyAction::History(node) => Ok(stored::print_history(&node)),
-            PolicyAction::Rollback(rollback) => rollback.run(),
+        match self {
+            Self::Check { sources, customers } => Ok(sources.check(customers)),
+            Self::Test(sources) => Ok(sources.test()),
+            Self::Show(show) => show.run(),
+            Self::Diff { old, new, node } => Ok(diff::run(&old, new.as_deref(), &node)),
+            Self::Import { from: ImportFrom::Envoy(files) } => import_envoy(&files),
+            Self::Apply(apply) => apply.run(),
+            Self::History(node) => Ok(stored::print_history(&node)),
+            Self::Rollback(rollback) => rollback.run(),
         }
     }
 }

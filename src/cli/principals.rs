@@ -38,14 +38,8 @@ enum SecretError {
 ///
 /// To enable access control without downtime, first add `anonymous` with `--rights all`, then
 /// remove it once every client has a token.
-#[derive(Args)]
-pub(super) struct PrincipalCommand {
-    #[command(subcommand)]
-    action: PrincipalAction,
-}
-
 #[derive(Subcommand)]
-enum PrincipalAction {
+pub(super) enum PrincipalCommand {
     /// Add a principal, or replace the one with this name. Prints the new token, which is shown
     /// only once
     #[command(after_help = "Examples:
@@ -63,7 +57,7 @@ enum PrincipalAction {
 }
 
 #[derive(Args)]
-struct AddPrincipalArgs {
+pub(super) struct AddPrincipalArgs {
     /// The client's name
     name: String,
     /// Comma-separated permissions: check, peek, inline (use inline limits), permits (release and
@@ -87,7 +81,7 @@ struct AddPrincipalArgs {
 }
 
 #[derive(Args)]
-struct RemovePrincipalArgs {
+pub(super) struct RemovePrincipalArgs {
     /// The client's name
     name: String,
     #[command(flatten)]
@@ -96,10 +90,10 @@ struct RemovePrincipalArgs {
 
 impl PrincipalCommand {
     pub(super) fn run(self) -> ExitCode {
-        match self.action {
-            PrincipalAction::Add(add) => add.run().unwrap_or_else(fail_with),
-            PrincipalAction::List(node) => node.show(node.get("/v1/principals"), list_text),
-            PrincipalAction::Remove(remove) => remove.run(),
+        match self {
+            Self::Add(add) => add.run().unwrap_or_else(fail_with),
+            Self::List(node) => node.show(node.get("/v1/principals"), list_text),
+            Self::Remove(remove) => remove.run(),
         }
     }
 }

@@ -25,14 +25,8 @@ use super::{CommandResult, fail, fail_with, print_note, succeed};
 const EXIT_INCOMPLETE: u8 = 1;
 
 /// Import rate-limiter keys from Redis
-#[derive(Args)]
-pub(super) struct RedisCommand {
-    #[command(subcommand)]
-    action: RedisAction,
-}
-
 #[derive(Subcommand)]
-enum RedisAction {
+pub(super) enum RedisCommand {
     /// Copy live keys and their TTLs from Redis or Valkey
     ///
     /// Rate limiters keep their state, such as monthly quota usage, across the migration. The
@@ -50,7 +44,7 @@ enum RedisAction {
 }
 
 #[derive(Args)]
-struct Import {
+pub(super) struct Import {
     /// Source server, Sentinel or cluster node: HOST[:PORT], or your client's URL, such as
     /// redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE]. Without a database, all databases are
     /// copied. The password can also be set in the environment variable REDISCLI_AUTH
@@ -92,7 +86,7 @@ struct Import {
 
 impl RedisCommand {
     pub(super) fn run(self) -> CommandResult {
-        let RedisAction::Import(import) = self.action;
+        let Self::Import(import) = self;
         let (mut copier, server) = import.connect().map_err(fail_with)?;
 
         let copied = if import.only_this_node {

@@ -19,14 +19,8 @@ use super::{fail, succeed};
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Inspect a snapshot file, or take a snapshot now
-#[derive(Args)]
-pub(super) struct SnapshotCommand {
-    #[command(subcommand)]
-    action: SnapshotAction,
-}
-
 #[derive(Subcommand)]
-enum SnapshotAction {
+pub(super) enum SnapshotCommand {
     /// Verify a snapshot file and summarize its contents
     ///
     /// Verifies every byte, and does not need a server. Exits 0 if the file is intact. Otherwise,
@@ -45,7 +39,7 @@ enum SnapshotAction {
 }
 
 #[derive(Args)]
-struct Inspect {
+pub(super) struct Inspect {
     /// The snapshot file
     #[arg(value_name = "FILE")]
     file: PathBuf,
@@ -56,9 +50,9 @@ struct Inspect {
 
 impl SnapshotCommand {
     pub(super) fn run(self) -> ExitCode {
-        match self.action {
-            SnapshotAction::Inspect(inspect) => inspect.run(),
-            SnapshotAction::Now(node) => {
+        match self {
+            Self::Inspect(inspect) => inspect.run(),
+            Self::Now(node) => {
                 let answer = node.post_with_timeout("/v1/snapshot", &json!({}), IDLE_TIMEOUT);
                 node.show(answer, |SnapshotReport { file, counters, bytes, seconds }| {
                     format!("{file} · {counters} counters · {bytes} bytes · {seconds:.2} s")

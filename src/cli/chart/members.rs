@@ -30,7 +30,7 @@ const HOOK_TIMEOUT: Duration = Duration::from_secs(240);
 const POLICY_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
-pub(super) struct Members {
+pub(in crate::cli) struct Members {
     #[command(flatten)]
     release: HelmRelease,
     /// Directory where the chart's ConfigMap is mounted
@@ -76,7 +76,7 @@ struct JobState {
 }
 
 #[derive(Args)]
-pub(super) struct RestoreStandalone {
+pub(in crate::cli) struct RestoreStandalone {
     /// Backup file, or a directory of backups (the newest is used)
     #[arg(long, value_name = "FILE|DIR")]
     backup: PathBuf,

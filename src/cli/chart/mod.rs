@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 
 use crate::node::StartError;
 
@@ -27,14 +27,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Run a step of the Helm chart's jobs
 ///
 /// Every step is idempotent. Exits 0 on success and 2 on an error.
-#[derive(Args)]
-pub(super) struct ChartCommand {
-    #[command(subcommand)]
-    step: Step,
-}
-
 #[derive(Subcommand)]
-enum Step {
+pub(super) enum ChartCommand {
     /// Prepare for an install, upgrade or rollback: reject changes that would lose quorum, remove
     /// departing pods from the cluster, and apply the policy if it has changed
     Prepare(prepare::Prepare),
@@ -61,10 +55,10 @@ enum ChartError {
 
 impl ChartCommand {
     pub(super) fn run(self) -> ExitCode {
-        let result = match self.step {
-            Step::Prepare(prepare) => prepare.run(),
-            Step::Members(members) => members.run(),
-            Step::Restore(restore) => restore.run(),
+        let result = match self {
+            Self::Prepare(prepare) => prepare.run(),
+            Self::Members(members) => members.run(),
+            Self::Restore(restore) => restore.run(),
         };
         result.map_or_else(fail_with, |()| succeed("done"))
     }

@@ -30,7 +30,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(10);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(40);
 
 #[derive(Args)]
-pub(super) struct Prepare {
+pub(in crate::cli) struct Prepare {
     #[command(flatten)]
     release: HelmRelease,
     /// Directory with the installed ConfigMap; empty before the first install

@@ -32,7 +32,7 @@ const COLUMNS: [&str; 12] = [
 ];
 
 #[derive(Args)]
-pub(super) struct TotalsArgs {
+pub(in crate::cli) struct TotalsArgs {
     #[command(flatten)]
     list: ListArgs,
     /// List only rows whose last day is in this month, such as 2026-11. Exits 1 until all of them

@@ -48,7 +48,7 @@ const COUNTERS_NOTICE: &str = "if a newer policy has reset a limit's counters, t
 const EXIT_ROLLED_BACK: u8 = 1;
 
 #[derive(Args)]
-pub(super) struct Apply {
+pub(in crate::cli) struct Apply {
     /// Policy file or directory
     #[arg(value_name = "FILE|DIR")]
     path: PathBuf,
@@ -68,7 +68,7 @@ pub(super) struct Apply {
 }
 
 #[derive(Args)]
-pub(super) struct Rollback {
+pub(in crate::cli) struct Rollback {
     /// Number or version from `tollkeeper policy history` [default: the previous policy]
     #[arg(value_name = "NUMBER|VERSION")]
     target: Option<String>,
