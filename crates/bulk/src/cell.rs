@@ -89,8 +89,12 @@ pub(crate) fn check(cell: &str) -> Result<(), MangledCell> {
 /// Whether `text` is a number other than zero in any format, such as `40`, `1,200.50`, `($40)`,
 /// `5 USD` or `4e2`. A date is not a number.
 pub(crate) fn is_nonzero_number(text: &str) -> bool {
-    let is_affix = |c: char| c.is_whitespace() || c.is_alphabetic() || "+-−()$€£¥₹%'".contains(c);
-    let number = text.trim_matches(is_affix);
+    let is_symbol = |c: char| c.is_whitespace() || "+-−()$€£¥₹%'".contains(c);
+    // A leading word is a currency only if a space follows. Otherwise it starts an id.
+    let after_word = text.trim_start_matches(char::is_alphabetic);
+    let number = if after_word.starts_with(char::is_whitespace) { after_word } else { text };
+    let number = number.trim_start_matches(is_symbol);
+    let number = number.trim_end_matches(|c: char| is_symbol(c) || c.is_alphabetic());
     let (mantissa, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
     let is_separator = |c: char| c.is_whitespace() || ".,'’_".contains(c);
     // Several dots separate thousands, or else the parts of a date.
