@@ -144,10 +144,12 @@ class Frontends:
 
     def advance(self, milliseconds):
         """Moves the clock, and replaces the connections, which would time out. Handles and the session stay."""
+        binary = self.connections["binary"]
+        # Opening a session takes a log entry, which follows any proposal that would look stalled after the move.
+        binary.open_session()
         self.close()
         self.node.wait_until_idle()
         self.node.advance(milliseconds)
-        binary = self.connections["binary"]
         self.connections = {"binary": binary}
         binary.open()
         # Reservations and grants expire in the background, or else at a log entry or a query of totals.

@@ -29,6 +29,7 @@ MODES = {"standalone": False, "cluster": True}
 CLUSTER_NANOS_TOLERANCE = 5000
 NANOS_FIELD = re.compile(r".*(_ns|_time|retry|next_unit|full|expires)|binary renew: .*amount")
 SHOWN_DIFFERENCES_MAX = 6
+VOID_RUNS_MAX = 2
 # With this many seeds, a run fails unless its cases have used every feature and reached every outcome.
 COVERAGE_SEEDS_MIN = 100
 OUTCOMES = {
@@ -89,14 +90,25 @@ def selects(entry, step, apis):
     return entry.steps and any(entry.steps(request, apis[request["api"]]) for request in known)
 
 
+def has_fallen_back(observations):
+    """No step causes local fallback. But a node's own log entry can be in flight just as the clock moves."""
+    [metrics] = (response for step, _, response in observations if step["op"] == "metrics")
+    return any(count != "0" for count in metrics.get("local_answers_total", {}).values())
+
+
 def compare_mode(case, is_cluster, intended, seen):
     """Returns the old binary's observations, and a report or None."""
     left_out = []
+    void_runs = 0
     while True:
         runs = case.run(is_cluster, lambda step, apis: not any(selects(entry, step, apis) for entry in left_out))
         observation, found = first_difference(runs, is_cluster, intended, seen)
         if not found:
             return runs[0], None
+        if void_runs < VOID_RUNS_MAX and any(map(has_fallen_back, runs)):
+            print(f"{case.directory.name}: a node fell back to local decisions, so the case runs again", flush=True)
+            void_runs += 1
+            continue
 
         # The cause is the step that differs, or an earlier step whose response did not show its effect.
         earlier = runs[0][: next(index for index, other in enumerate(runs[0]) if other is observation) + 1]

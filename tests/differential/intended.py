@@ -32,9 +32,14 @@ def attribute_sets(request):
     return [request[key] for key in ("attributes", "second_descriptor") if key in request]
 
 
+def may_lack(name, attributes, request, api):
+    """Forward-auth ignores the value of an attribute that the policy reads from a part of the request."""
+    return not attributes.get(name) or request["via"] == "forward-auth" and name in api.get("attribute", {})
+
+
 def is_check_without_key_of_unlimited_limit(request, api):
     return request["op"] in ("check", "peek", "reserve", "explain", "adjust", "set") and any(
-        not attributes.get("status") and not attributes.get(part.split("/")[0])
+        not attributes.get("status") and may_lack(part.split("/")[0], attributes, request, api)
         for limit in limits_with_free_statuses(api)
         if any("unlimited" in str(limit.get(kind)) for kind in KINDS)
         for part in limit.get("per", [])
