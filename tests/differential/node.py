@@ -138,7 +138,7 @@ class Node:
         while self.is_cluster and any(is_busy(thread) for thread in os.scandir(f"/proc/{self.process.pid}/task")):
             if time.monotonic() > deadline:
                 raise NodeError("the server stays busy without a request")
-            time.sleep(0.0001)
+            time.sleep(0.0005)
 
     def advance(self, milliseconds):
         # Each log entry adds at least 1 ns to cluster time, and a node also writes entries on its own schedule. With
