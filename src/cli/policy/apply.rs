@@ -26,7 +26,7 @@ use crate::policy::{Policy, version_text};
 use super::loading::{DUMMY_SEED, load_with_files};
 use super::output::{print_warning, print_warnings};
 use super::preview::Preview;
-use super::stored::{compile_files, entry_text, read_files, read_history, select};
+use super::stored::{compile_files, entry_text, read_files, read_history, read_old_files, select};
 use super::watch::{Watch, WatchOutcome, read_traffic};
 
 /// The timeout for an unresponsive node. Compiling the policy may take longer.
@@ -92,7 +92,7 @@ struct RunningPolicy {
     sequence: Option<u64>,
     /// Why the server records no changes.
     disabled: Option<String>,
-    /// Empty if a new cluster has no policy yet.
+    /// Empty if a new cluster has no policy yet, or if the server cannot return its policy.
     files: Vec<PolicyFile>,
 }
 
@@ -286,7 +286,7 @@ impl RunningPolicy {
             Ok((history, _)) => Self::from_history(&history, node),
             // An older server still applies policies. Any other cause also fails the next request.
             Err(AdminError::Refused(reason)) => {
-                Ok(Self { sequence: None, disabled: Some(reason), files: read_files(node, None)? })
+                Ok(Self { sequence: None, disabled: Some(reason), files: read_old_files(node)? })
             }
             Err(error) => Err(error.print(node)),
         }

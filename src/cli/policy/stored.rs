@@ -18,6 +18,9 @@ pub(super) const RUNNING: &str = "running";
 /// How a server's error message starts if the server does not have a route.
 const UNKNOWN_PATH: &str = "there is no path";
 
+/// How the error message starts if a server accepts policies, but is too old to return them.
+const WRONG_METHOD: &str = "the method of";
+
 /// The shortest prefix that selects a version.
 const VERSION_DIGITS_MIN: usize = 6;
 
@@ -81,6 +84,19 @@ pub(super) fn read_files(
     let query = sequence.map_or(String::new(), |sequence| format!("?sequence={sequence}"));
     let answer = node.get::<PolicyFiles>(&format!("/v1/policy{query}"));
     Ok(answer.map_err(|error| error.print(node))?.0.files)
+}
+
+/// Returns the files of the running policy of a server that has no history. The oldest releases
+/// cannot return their policy, which gives a warning and no files.
+pub(super) fn read_old_files(node: &AdminClient) -> Result<Vec<PolicyFile>, ExitCode> {
+    match node.get::<PolicyFiles>("/v1/policy") {
+        Ok((policy, _)) => Ok(policy.files),
+        Err(AdminError::Refused(message)) if message.starts_with(WRONG_METHOD) => {
+            warn("cannot compare with the running policy, which the server is too old to return");
+            Ok(Vec::new())
+        }
+        Err(error) => Err(error.print(node)),
+    }
 }
 
 pub(super) fn compile_files(files: &[PolicyFile]) -> Result<Policy, PolicyError> {
