@@ -39,7 +39,7 @@ OUTCOMES = {
 }
 OUTCOME_PATTERNS = {
     "allows": r'"decision": (1|"allow")|^{"status": 200', "denies": r'"decision": (2|"deny")|^{"status": 429',
-    "rejects": r'"code": 268|"status": (400|":400")|"status": 400\.0',
+    "rejects": r'"code": 268|"status": "?:?400',
     "a total": r'"totals": \[{', "a final total": r'"final": true', "a gap": r'"gaps": \[{',
     "used credits": r'"statements".*"used": [1-9]', "a permit": r'"permit \d', "a reservation": r'"reservation \d',
     "a replay": r'"repeated": true', "a stale handle": r'"code": 267',
