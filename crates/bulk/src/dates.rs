@@ -4,19 +4,19 @@
 //! rows, because a spreadsheet may have converted some cells of a column and not others.
 
 /// Each month's names in English, German, French and Spanish.
-const MONTHS: [&str; 12] = [
-    "january januar janvier enero",
-    "february februar février febrero",
-    "march märz mrz mars marzo",
-    "april avril abril",
-    "may mai mayo",
-    "june juni juin junio",
-    "july juli juillet julio",
-    "august août agosto",
-    "september septembre septiembre",
-    "october oktober octobre octubre",
-    "november novembre noviembre",
-    "december dezember décembre diciembre",
+const MONTHS: [&[&str]; 12] = [
+    &["january", "januar", "janvier", "enero"],
+    &["february", "februar", "février", "febrero"],
+    &["march", "märz", "mrz", "mars", "marzo"],
+    &["april", "avril", "abril"],
+    &["may", "mai", "mayo"],
+    &["june", "juni", "juin", "junio"],
+    &["july", "juli", "juillet", "julio"],
+    &["august", "août", "agosto"],
+    &["september", "septembre", "septiembre"],
+    &["october", "oktober", "octobre", "octubre"],
+    &["november", "novembre", "noviembre"],
+    &["december", "dezember", "décembre", "diciembre"],
 ];
 
 /// Words that do not affect a date, apart from English weekdays.
@@ -111,14 +111,16 @@ impl SpreadsheetDate {
 
 /// Returns the numbers of the months that `word` names or abbreviates. `word` must be lowercase.
 pub(crate) fn months_named(word: &str) -> impl Iterator<Item = u16> {
-    let months = (1..).zip(MONTHS);
-    months
-        .filter(move |(_, names)| names.split(' ').any(|name| abbreviates(word, name)))
+    // An export calls this for most keys, whose first word is often a short prefix.
+    let months = if word.len() < ABBREVIATION_CHARS_MIN { &[][..] } else { &MONTHS };
+    (1..)
+        .zip(months)
+        .filter(move |(_, names)| names.iter().any(|name| abbreviates(word, name)))
         .map(|(number, _)| number)
 }
 
 fn abbreviates(word: &str, name: &str) -> bool {
-    word.chars().count() >= ABBREVIATION_CHARS_MIN && name.starts_with(word)
+    name.starts_with(word) && word.chars().count() >= ABBREVIATION_CHARS_MIN
 }
 
 /// Splits `text` into its date and any time of day, which is normalized. Returns `None` if the time
