@@ -40,6 +40,9 @@ pub enum Format {
     /// Records that a cluster has activated apply version 10. A standalone node needs this format
     /// only for data that release 0.5.0 cannot read.
     Eight,
+    /// Records that a cluster has activated apply version 11. A standalone node never needs this
+    /// format.
+    Nine,
 }
 
 const _: () = assert!(
@@ -49,7 +52,7 @@ const _: () = assert!(
 const _: () = assert!(LANGUAGE_MAX <= 8, "`Format::for_language` lacks a language");
 
 impl Format {
-    pub const LATEST: Self = Self::Eight;
+    pub const LATEST: Self = Self::Nine;
 
     /// Returns the version number that is stored in the instance file.
     pub const fn number(self) -> u32 {
@@ -60,6 +63,7 @@ impl Format {
             Self::Six => 6,
             Self::Seven => 7,
             Self::Eight => 8,
+            Self::Nine => 9,
         }
     }
 
@@ -77,6 +81,7 @@ impl Format {
             Self::Six => &[6, 0, 0, 0, 9, 0, 6, 0, 0, 0],
             Self::Seven => &[6, 0, 0, 0, 9, 0, 7, 0, 0, 0],
             Self::Eight => &[6, 0, 0, 0, 9, 0, 8, 0, 0, 0],
+            Self::Nine => &[6, 0, 0, 0, 9, 0, 9, 0, 0, 0],
         }
     }
 

@@ -18,7 +18,7 @@ pub struct RulesVersion(u8);
 
 /// The rules of apply versions 1 to 5, which differ only in their commands.
 pub const FIRST: RulesVersion = RulesVersion(1);
-pub const LATEST: RulesVersion = CORRECTIONS;
+pub const LATEST: RulesVersion = GRACE_PERIOD;
 
 /// Release 0.2.0. A bucket keeps its used units, rather than its refill time, when its quota
 /// changes.
@@ -102,6 +102,9 @@ pub(crate) const EARLY_REFUNDS: RulesVersion = CORRECTIONS;
 pub(crate) const DRAWS_BY_WINDOW: RulesVersion = CORRECTIONS;
 /// A sync state records the member's last contact and time of death.
 pub const MEMBER_CONTACTS: RulesVersion = CORRECTIONS;
+
+/// Release 0.7.0. A shorter `keep` takes effect after a grace period. Before, it does so at once.
+pub const GRACE_PERIOD: RulesVersion = RulesVersion(11);
 
 impl RulesVersion {
     pub const fn for_apply_version(apply_version: u8) -> Self {

@@ -91,8 +91,8 @@ const OUTDATED_NODE: usize = 2;
 
 pub(super) const PROTOCOL_BEFORE_HOLDS: u16 = 9;
 
-/// The peer protocols of the releases with formats 3 to 7, and the current one.
-const PROTOCOLS: [u16; 6] = [5, 7, 8, PROTOCOL_BEFORE_HOLDS, 10, PROTOCOL_MAX];
+/// The peer protocols of the releases with formats 3 to 8, and the current one.
+const PROTOCOLS: [u16; 7] = [5, 7, 8, PROTOCOL_BEFORE_HOLDS, 10, 11, PROTOCOL_MAX];
 
 /// Proposes a policy for each apply version, and returns the highest version that the cluster
 /// accepts. Asserts that nodes 0 and 1 predict each result.

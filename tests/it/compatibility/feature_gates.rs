@@ -151,14 +151,18 @@ const OF_FORMAT_7: &[Use] = &[
 /// Format 8 changes how entries are applied. No policy or command in this table needs it.
 const OF_FORMAT_8: &[Use] = &[];
 
+/// The same holds for format 9.
+const OF_FORMAT_9: &[Use] = &[];
+
 /// The features by the data format of the release that has brought them.
-const FEATURES: [(u8, &[Use]); 6] = [
+const FEATURES: [(u8, &[Use]); 7] = [
     (3, OF_FORMAT_3),
     (4, OF_FORMAT_4),
     (5, OF_FORMAT_5),
     (6, OF_FORMAT_6),
     (7, OF_FORMAT_7),
     (8, OF_FORMAT_8),
+    (9, OF_FORMAT_9),
 ];
 
 const _: () = assert!(FEATURES[FEATURES.len() - 1].0 == LATEST_FORMAT, "list the new features");
@@ -370,7 +374,7 @@ fn beside_format_7_a_cluster_accepts_exactly_what_that_release_knows() {
     assert_cannot_join(&mut fleet, old);
 }
 
-/// This build adds no data format, so the release can lead with all features, and can join later.
+/// The release can lead with all features. Once its node is upgraded, the release cannot join.
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
 fn beside_format_8_a_cluster_takes_every_feature() {
@@ -383,9 +387,7 @@ fn beside_format_8_a_cluster_takes_every_feature() {
     fleet.assert_tables_are_equal();
 
     upgrade_third(&mut fleet);
-    fleet.binaries[3] = old;
-    fleet.join(3);
-    fleet.assert_tables_are_equal();
+    assert_cannot_join(&mut fleet, old);
 }
 
 /// The older node is up, then down, then upgraded and down. At last another older node is to be added.

@@ -134,6 +134,7 @@ const VERSIONS: &[Version] = &[
         ..FIRST
     },
     Version { apply_version: CORRECTIONS_APPLY_VERSION, protocol: 11, language: 8, ..FIRST },
+    Version { apply_version: GRACE_PERIOD_APPLY_VERSION, protocol: 12, language: 8, ..FIRST },
 ];
 
 const _: () = assert!(
@@ -184,6 +185,10 @@ pub const HOLDS_APPLY_VERSION: u8 = rules::HOLDS.apply_version();
 /// either applied or leaves a gap. No command shows that, so all entries use this version once every
 /// member supports it.
 pub const CORRECTIONS_APPLY_VERSION: u8 = rules::CORRECTIONS.apply_version();
+
+/// From this version on, a shorter `keep` takes effect after a grace period. Any entry can expire a
+/// total, so all entries use this version once every member supports it.
+pub const GRACE_PERIOD_APPLY_VERSION: u8 = rules::GRACE_PERIOD.apply_version();
 
 /// Required by a batch of operator changes.
 pub const CHANGE_BATCH_APPLY_VERSION: u8 = 6;
@@ -349,8 +354,8 @@ mod tests {
     #[test]
     fn released_numbers_stay() {
         assert_eq!(
-            [2, 3, 4, 5, 6, 7, 8, 9].map(apply_version_for_protocol),
-            [1, 2, 3, 4, 5, 6, 7, 8]
+            [2, 3, 4, 5, 6, 7, 8, 9, 10, 11].map(apply_version_for_protocol),
+            [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]
         );
         for firsts in [[1, 129, 65, 33, 17, 9, 5], [3, 131, 67, 35, 19, 11, 7]] {
             assert_eq!(

@@ -55,7 +55,8 @@ pub(super) fn restore(
 }
 
 /// The data formats that record a rules version, newest first.
-const FORMATS: [(RulesVersion, Format); 4] = [
+const FORMATS: [(RulesVersion, Format); 5] = [
+    (rules::GRACE_PERIOD, Format::Nine),
     (rules::CORRECTIONS, Format::Eight),
     (rules::HOLDS, Format::Seven),
     (rules::BILLING, Format::Six),
@@ -155,7 +156,7 @@ mod tests {
     #[test]
     fn a_snapshot_shows_the_rules_version_under_which_it_was_taken() {
         let state = State::new(9, &Seed::new([7; 16]));
-        for (apply_version, format) in [(1, 3), (6, 4), (7, 4), (8, 6), (9, 7), (10, 8)] {
+        for (apply_version, format) in [(1, 3), (6, 4), (7, 4), (8, 6), (9, 7), (10, 8), (11, 9)] {
             let version = RulesVersion::for_apply_version(apply_version);
             if version >= rules::WALL_TIME_STEPS {
                 state.enable_wall_time_steps(Now::default().time);
