@@ -1063,6 +1063,7 @@ local function report_and_release(_, state)
 end
 
 -- Reports the status and releases the permit, if the policy needs either. Further calls for a request do nothing.
+-- If nginx has a number in the variable `$toll_redirect_status`, that number is reported instead.
 function tollkeeper.nginx.finish()
   local state = request_state()
   if not state then return end
@@ -1076,7 +1077,8 @@ function tollkeeper.nginx.finish()
     -- An error page must not hide an upstream server's 4xx, such as a failed login. nginx puts a comma after an attempt
     -- that it retried, and a colon before an internal redirect. A 404 commonly selects a fallback, whose status counts.
     local client_error = ((var.upstream_status or ""):gsub("404", "") .. " :"):match("(4%d%d) :")
-    state.report.status = tollkeeper.reported_status(tonumber(client_error or var.status), grpc_status)
+    local status = tonumber(var.toll_redirect_status or "") or tonumber(client_error or var.status)
+    state.report.status = tollkeeper.reported_status(status, grpc_status)
   end
   -- The log phase cannot use sockets, so a timer calls Tollkeeper.
   local started, why = ngx.timer.at(0, report_and_release, state)

@@ -10,7 +10,9 @@
 #![allow(clippy::print_stdout)]
 
 mod balancer;
+mod caddy;
 mod carried;
+mod counters;
 mod deployed;
 mod envoy;
 mod envoy_ai;
@@ -18,6 +20,7 @@ mod front;
 mod guides;
 mod ingress;
 mod logged;
+mod login;
 mod lua;
 mod nginx;
 mod nodes;

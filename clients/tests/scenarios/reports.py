@@ -71,3 +71,12 @@ def attempts_that_come_together_are_locked_out_and_a_good_one_forgets_the_failur
         app.ask("POST /lockout", user, status=status).passed(remaining, status)
     statuses = together(30, lambda _: app.ask("POST /lockout", user, status=401, hold_ms=300).status)
     equal(sorted(statuses), [401] * 4 + [429] * 26)
+
+
+@scenario(shared=True)
+def a_form_that_always_redirects_is_cleared_only_by_303(stage):
+    _, app = stage.usual()
+    user = new_user()
+    for remaining, status in ((4, 302), (3, 303), (4, 302), (3, 302), (2, 302), (1, 302), (0, 302)):
+        app.ask("POST /lockout", user, status=status).passed(remaining, status)
+    app.ask("POST /lockout", user, status=303).denied()

@@ -99,8 +99,8 @@ static_resources:
                         typed_config:
                           "@type": type.googleapis.com/envoy.extensions.rate_limit_descriptors.expr.v3.Descriptor
                           descriptor_key: status
-                          # The Lua filter below sets this metadata for a gRPC response. If the client
-                          # disconnects before there is a response, the status is 499.
+                          # The Lua filter below sets this metadata for a gRPC response or a failed login. If the
+                          # client disconnects before there is a response, the status is 499.
                           text: >-
                             'tollkeeper.grpc' in metadata.filter_metadata ? metadata.filter_metadata['tollkeeper.grpc']['status']
                             : has(response.code) && response.code > 0 ? response.code : 499
@@ -147,6 +147,8 @@ static_resources:
                   end
                   function envoy_on_response(response)
                     local headers = response:headers()
+                    -- Uncomment this line to report a redirect to the login form as a failure: see docs/guides/reports.md.
+                    -- if ((headers:get("location") or "") .. "?"):find("/login[?;]") then return record(response, 16) end
                     local is_grpc = ((headers:get("content-type") or "") .. ";"):find("^application/grpc[+;]")
                     if headers:get(":status") ~= "200" then return end
                     local code = headers:get("grpc-status")

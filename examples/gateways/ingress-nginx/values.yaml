@@ -9,6 +9,11 @@ controller:
       map "$namespace/$ingress_name" $toll_api {
         default/media media;
       }
+      # Uncomment the pattern to report a redirect to the login form as a failure: see docs/guides/reports.md.
+      map $upstream_http_location $toll_redirect_status {
+        # "~/login([?;]|$)" 401;
+        default "";
+      }
       # These handlers run where the controller has none, such as for custom error pages.
       header_filter_by_lua_block { require("tollkeeper.gate").set_headers() }
       log_by_lua_block { require("tollkeeper.gate").finish() }

@@ -182,6 +182,9 @@ function deny(r, answer) {
  * @returns {number}
  */
 function reportedStatus(r, status) {
+    if (r.variables.toll_redirect_status) {
+        return Number(r.variables.toll_redirect_status);
+    }
     // An error page must not hide an upstream server's 4xx, such as a failed login. nginx puts a comma after an
     // attempt that it retried, and a colon before an internal redirect. A 404 commonly selects a fallback, whose
     // status counts.

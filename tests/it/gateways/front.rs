@@ -18,6 +18,18 @@ const MODULES: &str = "lib/nginx/modules";
 const TEMPORARY: &str = "\nhttp { client_body_temp_path body; proxy_temp_path proxy; \
                          fastcgi_temp_path fastcgi; uwsgi_temp_path uwsgi; scgi_temp_path scgi;";
 
+/// One node stands in for all three. On a slow machine, a timeout would make a gateway fail open or
+/// retry.
+pub(super) const PATIENT: [(&str, &str); 7] = [
+    ("127.0.0.2", "127.0.0.1"),
+    ("127.0.0.3", "127.0.0.1"),
+    ("timeout = 1000", "timeout = 20000"),
+    ("timeout 1s", "timeout 20s"),
+    ("timeout 3s", "timeout 20s"),
+    ("timeout connect 1s", "timeout connect 20s"),
+    ("timeout: 0.5s", "timeout: 20s"),
+];
+
 /// The texts of a gateway's files, by their names.
 pub(super) type Files = BTreeMap<String, String>;
 

@@ -9,7 +9,6 @@ mod application;
 mod caller;
 mod cases;
 mod config;
-mod counters;
 mod grpc;
 
 use std::collections::BTreeMap;
@@ -20,7 +19,7 @@ use tollkeeper_testkit::{Directory, eventually, reserve};
 use self::application::Application;
 use self::caller::Caller;
 use self::cases::{ALL_GATEWAYS, NGINX_ONLY, Seen};
-use self::counters::Counters;
+use super::counters::Counters;
 use super::front::{Files, front_with, installed};
 use super::guides::GUIDE_NGINX;
 use super::ingress::INGRESS;

@@ -168,7 +168,7 @@ fn a_replay_decides_as_envoy_did() {
 fn a_replay_decides_as_caddy_did() {
     let line = r#"{"ts":1798358400.5,"request":{"method":"GET","uri":"/"},"resp_headers":{}}"#;
     test_gateway(&CADDY, line, "access.log", |advice| {
-        ("\troute {", format!("\tlog {{\noutput file access.log\n}}\n{}\n\troute {{", advice[0]))
+        ("import limit", format!("import limit\nlog {{\noutput file access.log\n}}\n{}", advice[0]))
     });
 }
 

@@ -11,7 +11,8 @@ pub(super) const TOKENS: usize = 100;
 type Bodies = Arc<Mutex<Vec<Vec<u8>>>>;
 
 /// Answers `/login` with 401 and other paths with 200. At `/crash` it closes without an answer.
-/// At `/headers` it answers with the headers of the request, in lower case.
+/// At `/headers` it answers with the headers of the request, in lower case. The body
+/// `STATUS LOCATION` at `/session` selects a redirect.
 pub(super) struct Upstream {
     pub(super) address: SocketAddr,
     bodies: Bodies,
@@ -50,11 +51,16 @@ fn serve(mut stream: &TcpStream, bodies: &Bodies) -> Option<()> {
         let body = body(&mut reader, &mut headers);
         // A request whose body breaks off has reached this server too.
         bodies.lock().unwrap().push(body.clone().unwrap_or_default());
-        body?;
+        let body = String::from_utf8_lossy(&body?).into_owned();
+        let redirect;
         let (status, text) = match first.split(' ').nth(1)? {
             "/crash" => return None,
             "/headers" => ("200 OK", headers.join("\n")),
             "/login" => ("401 Unauthorized", "who?".to_owned()),
+            "/session" => {
+                redirect = body.replacen(' ', " Redirect\r\nLocation: ", 1);
+                (redirect.as_str(), String::new())
+            }
             "/calls" => ("200 OK", format!("{{\"total_tokens\": {TOKENS}}}")),
             _ => ("200 OK", "hello".to_owned()),
         };

@@ -8,7 +8,7 @@ use tollkeeper_testkit::http::{self, Response};
 
 use super::QUIET_PERIOD;
 use super::application::{Application, OWN_REMAINING};
-use super::counters::Counters;
+use crate::gateways::counters::Counters;
 
 /// The caller of one case. Each case has its own team, and so its own counters.
 pub(super) struct Caller<'a> {

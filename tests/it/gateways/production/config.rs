@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use tollkeeper_testkit::Directory;
 
-use crate::gateways::front::files;
+use crate::gateways::front::{PATIENT, files};
 use crate::gateways::{Gateway, ROOT, ingress};
 
 const SITE_FILES: [(&str, &str); 5] = [
@@ -19,18 +19,6 @@ const SITE_FILES: [(&str, &str); 5] = [
         "page.html",
         r#"<!--# include virtual="/site/file.txt" --> <!--# include virtual="/site/file.txt" -->"#,
     ),
-];
-
-/// One node stands in for all three. On a slow machine, a timeout would make a gateway fail open or
-/// retry.
-const PATIENT: [(&str, &str); 7] = [
-    ("127.0.0.2", "127.0.0.1"),
-    ("127.0.0.3", "127.0.0.1"),
-    ("timeout = 1000", "timeout = 20000"),
-    ("timeout 1s", "timeout 20s"),
-    ("timeout 3s", "timeout 20s"),
-    ("timeout connect 1s", "timeout connect 20s"),
-    ("timeout: 0.5s", "timeout: 20s"),
 ];
 
 pub(super) struct Addresses {

@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use tollkeeper_testkit::http::{Response, read_to_end};
 use tollkeeper_testkit::{Daemon, Directory};
 
-use crate::gateways::front::files;
-use crate::gateways::nodes::certificates;
-use crate::gateways::{Gateway, ROOT};
+use super::front::files;
+use super::nodes::certificates;
+use super::{Gateway, ROOT};
 
 /// The quota of each limit that the tests read.
 const QUOTA: u64 = 1000;
@@ -23,7 +23,17 @@ pub(super) struct Counters {
 
 impl Counters {
     pub(super) fn start(directory: &Directory, gateway: &Gateway) -> Self {
-        let policy = format!("{ROOT}/tests/fixtures/gateways/policy.toml");
+        Self::start_with_limits(directory, gateway, "")
+    }
+
+    /// `limits` are additional lines for the policy's table of limits.
+    pub(super) fn start_with_limits(
+        directory: &Directory,
+        gateway: &Gateway,
+        limits: &str,
+    ) -> Self {
+        let policy = std::fs::read_to_string(format!("{ROOT}/tests/fixtures/gateways/policy.toml"));
+        let policy = directory.write("policy.toml", &(policy.unwrap() + limits));
         let name = directory.0.file_name().unwrap().display();
         let sockets = Directory(format!("/tmp/tollkeeper-{name}").into());
         std::fs::create_dir_all(&sockets.0).unwrap();
@@ -42,7 +52,12 @@ impl Counters {
 
     /// Returns the units that a team has used, by limit.
     pub(super) fn used(&self, team: &str, method: &str) -> BTreeMap<String, u64> {
-        let answer = self.post("peek", method, "/", team);
+        self.used_on(team, method, "/")
+    }
+
+    /// Like [`Self::used`], for the limits that apply to `path`.
+    pub(super) fn used_on(&self, team: &str, method: &str, path: &str) -> BTreeMap<String, u64> {
+        let answer = self.post("peek", method, path, team);
         let limits = answer["limits"].as_array().unwrap_or_else(|| panic!("{answer}"));
         let used = limits.iter().map(|limit| {
             let name = limit["name"].as_str().unwrap().to_owned();
