@@ -23,6 +23,7 @@ mod logged;
 mod login;
 mod lua;
 mod nginx;
+mod nginx_site;
 mod nodes;
 mod odd;
 mod one_node;

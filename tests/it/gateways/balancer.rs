@@ -58,10 +58,14 @@ impl Client {
 
     /// `request` is a method and a path.
     pub(super) fn send(self, front: &Front, request: &str, headers: &[&str]) -> Response {
+        self.send_to(front.address, request, headers)
+    }
+
+    pub(super) fn send_to(self, address: SocketAddr, request: &str, headers: &[&str]) -> Response {
         let usual = ["host: api.example", "connection: close", "content-length: 0"];
         let headers = [&usual[..], headers].concat().join("\r\n");
 
-        let mut stream = self.connect(front.address).unwrap();
+        let mut stream = self.connect(address).unwrap();
         stream.write_all(format!("{request} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes()).unwrap();
         Response::parse(&String::from_utf8_lossy(&read_to_end(&mut stream))).unwrap()
     }
