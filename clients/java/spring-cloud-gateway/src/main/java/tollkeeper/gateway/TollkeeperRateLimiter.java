@@ -84,8 +84,8 @@ public final class TollkeeperRateLimiter extends AbstractRateLimiter<TollkeeperR
       return Mono.just(response(false, config, 0));
     }
     Bucket bucket = new Bucket(config.replenishRate, Duration.ofSeconds(1), config.burstCapacity);
-    return Mono.fromFuture(
-            () -> client.checkInlineAsync(bucket, key(routeId, id), config.requestedTokens))
+    String key = key(routeId, bucket, id);
+    return Mono.fromFuture(() -> client.checkInlineAsync(bucket, key, config.requestedTokens))
         .map(decision -> response(decision.allowed(), config, remaining(decision)))
         .onErrorResume(TollkeeperException.class, failure -> withoutDecision(config, failure));
   }
@@ -125,9 +125,15 @@ public final class TollkeeperRateLimiter extends AbstractRateLimiter<TollkeeperR
     requestedTokensHeader = name;
   }
 
-  /** Returns a key that no other route and id have. A key that would be too long is hashed. */
-  private static String key(String routeId, String id) {
-    String key = "spring-cloud-gateway:" + routeId.length() + ":" + routeId + ":" + id;
+  /**
+   * Returns a key that no other route, bucket and id have. A key that would be too long is hashed.
+   *
+   * <p>The server stores an inline bucket as the time at which it is full again. With a higher rate
+   * or a lower capacity, the same time would mean fewer tokens, so each rate has its own bucket.
+   */
+  private static String key(String routeId, Bucket bucket, String id) {
+    String rate = bucket.refill() + "/" + bucket.burst();
+    String key = "spring-cloud-gateway:" + rate + ":" + routeId.length() + ":" + routeId + ":" + id;
     byte[] bytes = key.getBytes(UTF_8);
     if (bytes.length <= Bucket.KEY_BYTES_MAX) {
       return key;
