@@ -7,22 +7,13 @@ import java.util.Objects;
 import java.util.Set;
 import java.util.TreeSet;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.TimeUnit;
-import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Consumer;
-import java.util.function.IntConsumer;
 import java.util.function.Supplier;
-import org.springframework.core.annotation.AnnotatedElementUtils;
 import org.springframework.http.HttpHeaders;
 import org.springframework.http.HttpStatusCode;
 import org.springframework.http.server.reactive.ServerHttpResponse;
-import org.springframework.web.ErrorResponse;
-import org.springframework.web.bind.annotation.ResponseStatus;
 import org.springframework.web.server.ServerWebExchange;
-import reactor.core.Disposable;
-import reactor.core.Disposables;
 import reactor.core.publisher.Mono;
-import reactor.util.context.Context;
 import tollkeeper.Admission;
 import tollkeeper.Decision;
 import tollkeeper.HttpLimiter;
@@ -33,12 +24,6 @@ import tollkeeper.TollkeeperClient;
 public final class ReactiveLimiter {
   /** The default maximum of delayed requests. */
   public static final int DEFAULT_DELAYED_MAX = 10_000;
-
-  /** How long a handler may continue after its caller has left, to produce a status to report. */
-  private static final Duration STATUS_WAIT_MAX = Duration.ofSeconds(10);
-
-  /** The status that is reported if there is none by then. nginx uses the same number. */
-  private static final int CALLER_LEFT = 499;
 
   private final HttpLimiter limiter;
   private final ReactiveCallbacks callbacks;
@@ -54,124 +39,91 @@ public final class ReactiveLimiter {
    *
    * @param exchange the request and the response
    * @param handler the rest of the filter chain
-   * @param onHandled the action when the handler has completed normally, which must close the
+   * @param onHandled the action when the request has been handled normally, which must close the
    *     admission once the response has ended. In all other cases this method closes the admission
    * @return the completion of the denial or of the handler
    */
   public Mono<Void> limit(
       ServerWebExchange exchange, Supplier<Mono<Void>> handler, Consumer<Admission> onHandled) {
+    return ResponseTracker.track(
+        exchange,
+        tracker ->
+            check(exchange, tracker, onHandled).flatMap(check -> check.enforce(exchange, handler)));
+  }
+
+  /**
+   * Starts a request's check, for a filter that the request may pass several times. The tracker
+   * reports the status and closes the admission.
+   */
+  public Mono<Check> check(ServerWebExchange exchange, ResponseTracker tracker) {
+    return check(exchange, tracker, Admission::close);
+  }
+
+  private Mono<Check> check(
+      ServerWebExchange exchange, ResponseTracker tracker, Consumer<Admission> onHandled) {
     if (callbacks.isExempt(exchange)) {
-      return handler.get();
+      return Mono.just((current, handler) -> handler.get());
     }
     return Mono.zip(
             callbacks.attributes(exchange).defaultIfEmpty(Map.of()),
             callbacks.costs(exchange).defaultIfEmpty(Map.of()))
-        .flatMap(
+        .map(
             inputs -> {
               var request = new ReactiveIncomingRequest(exchange);
               var admitted = limiter.admitAsync(request, inputs.getT1(), inputs.getT2());
-              // A caller may leave at any moment, also while the admission is being delivered.
-              Runnable close = () -> admitted.thenAccept(Admission::close);
-              return Mono.fromFuture(admitted, true)
-                  .flatMap(admission -> apply(exchange, admission, handler, onHandled))
-                  .doOnError(error -> close.run())
-                  .doOnCancel(close);
+              var result =
+                  tracker
+                      .add(limiter, admitted, onHandled)
+                      .thenApply(admission -> publish(exchange, admission));
+              addHeadersAtCommit(exchange.getResponse(), admitted);
+              return (current, handler) ->
+                  Mono.fromFuture(result, true)
+                      .flatMap(arrived -> apply(current, tracker, arrived, handler));
             });
+  }
+
+  /** A request's check, whose decision may still be in flight. */
+  public interface Check {
+    /**
+     * Waits for the decision and its delay, and either sends the denial or subscribes to the
+     * handler. Calling this method again does not charge the request again.
+     */
+    Mono<Void> enforce(ServerWebExchange exchange, Supplier<Mono<Void>> handler);
+  }
+
+  /** An admission, and the {@link System#nanoTime} at which its delay ends. */
+  private record Result(Admission admission, long startsAt) {}
+
+  private static Result publish(ServerWebExchange exchange, Admission admission) {
+    admission.decision().ifPresent(made -> exchange.getAttributes().put(Decision.ATTRIBUTE, made));
+    return new Result(admission, System.nanoTime() + admission.delay().toNanos());
   }
 
   private Mono<Void> apply(
       ServerWebExchange exchange,
-      Admission admission,
-      Supplier<Mono<Void>> handler,
-      Consumer<Admission> onHandled) {
-    admission.decision().ifPresent(made -> exchange.getAttributes().put(Decision.ATTRIBUTE, made));
-    ServerHttpResponse response = exchange.getResponse();
+      ResponseTracker tracker,
+      Result result,
+      Supplier<Mono<Void>> handler) {
+    Admission admission = result.admission();
     if (!admission.allowed()) {
-      return send(admission.denial(decision -> callbacks.onDenied(exchange, decision)), response);
+      Reply denial = admission.denial(decision -> callbacks.onDenied(exchange, decision));
+      return send(denial, exchange.getResponse());
     }
-    Mono<Void> served =
-        Mono.defer(() -> serve(response, admission, handler))
-            .doOnSuccess(unused -> onHandled.accept(admission));
-    return admission.delay().isZero() ? served : Mono.delay(admission.delay()).then(served);
+    Mono<Void> served = Mono.defer(() -> tracker.serve(admission, handler));
+    long delayNanos = result.startsAt() - System.nanoTime();
+    return delayNanos <= 0 ? served : Mono.delay(Duration.ofNanos(delayNanos)).then(served);
   }
 
-  private Mono<Void> serve(
-      ServerHttpResponse response, Admission admission, Supplier<Mono<Void>> handler) {
+  private static void addHeadersAtCommit(
+      ServerHttpResponse response, CompletableFuture<Admission> admitted) {
     response.beforeCommit(
         () -> {
-          addMissingHeaders(admission.headers(), response.getHeaders());
+          Admission admission = admitted.getNow(null);
+          if (admission != null && admission.allowed()) {
+            addMissingHeaders(admission.headers(), response.getHeaders());
+          }
           return Mono.empty();
         });
-    if (!admission.awaitsReport()) {
-      return handler.get();
-    }
-    CompletableFuture<Integer> status = new CompletableFuture<>();
-    IntConsumer report =
-        code -> {
-          admission.report(code);
-          status.complete(code);
-        };
-    response.beforeCommit(
-        () -> {
-          report.accept(statusOf(response));
-          return Mono.empty();
-        });
-    Mono<Void> reporting =
-        Mono.defer(handler)
-            .doOnSuccess(unused -> report.accept(statusOf(response)))
-            // An error handler commits the response with its own status, unless the caller leaves.
-            .doOnError(error -> reportLater(admission, status, statusOf(error)));
-    return cancelOnlyAfterStatus(reporting, admission, status);
-  }
-
-  /**
-   * Delays the handler's cancellation until the status is known. Otherwise, a caller could avoid a
-   * limit on failed logins by disconnecting before each response.
-   */
-  private Mono<Void> cancelOnlyAfterStatus(
-      Mono<Void> handler, Admission admission, CompletableFuture<Integer> status) {
-    return Mono.create(
-        sink -> {
-          AtomicBoolean hasLeft = new AtomicBoolean();
-          Disposable.Swap subscription = Disposables.swap();
-          sink.onCancel(
-              () -> {
-                hasLeft.set(true);
-                reportLater(admission, status, CALLER_LEFT);
-                status.thenRun(subscription::dispose);
-              });
-          Consumer<Throwable> onError =
-              error -> {
-                if (hasLeft.get()) {
-                  limiter.reportAssumed(
-                      admission, statusOf(error), "the caller left before " + error.getClass());
-                } else {
-                  sink.error(error);
-                }
-              };
-          subscription.update(
-              handler.subscribe(null, onError, sink::success, Context.of(sink.contextView())));
-        });
-  }
-
-  /** Reports the fallback status if no other status arrives in time. */
-  private void reportLater(Admission admission, CompletableFuture<Integer> status, int fallback) {
-    status
-        .completeOnTimeout(fallback, STATUS_WAIT_MAX.toMillis(), TimeUnit.MILLISECONDS)
-        .thenAccept(code -> limiter.reportAssumed(admission, code, "no status was set in time"));
-  }
-
-  private static int statusOf(ServerHttpResponse response) {
-    return response.getStatusCode() == null ? 200 : response.getStatusCode().value();
-  }
-
-  private static int statusOf(Throwable error) {
-    if (error instanceof ErrorResponse known) {
-      return known.getStatusCode().value();
-    }
-    var declared =
-        AnnotatedElementUtils.findMergedAnnotation(error.getClass(), ResponseStatus.class);
-    return declared == null ? 500 : declared.code().value();
   }
 
   private static void addMissingHeaders(List<Reply.Header> headers, HttpHeaders to) {

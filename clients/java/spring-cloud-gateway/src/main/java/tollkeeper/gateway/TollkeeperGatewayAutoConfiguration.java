@@ -39,8 +39,13 @@ public class TollkeeperGatewayAutoConfiguration {
   }
 
   @Bean
-  PermitReleaseFilter tollkeeperPermitReleaseFilter() {
-    return new PermitReleaseFilter();
+  ResponseTrackingFilter tollkeeperResponseTrackingFilter() {
+    return new ResponseTrackingFilter();
+  }
+
+  @Bean
+  FilterOrderWarning tollkeeperFilterOrderWarning() {
+    return new FilterOrderWarning();
   }
 
   @Bean

@@ -45,14 +45,7 @@ public final class TollkeeperGatewayFilterFactory
             ? callbacks
             : new KeyCallbacks(callbacks, config.keyResolver, config.keyAttribute);
     ReactiveLimiter limiter = new ReactiveLimiter(client.forApi(config.api), own, delayedMax);
-    return (exchange, chain) ->
-        limiter.limit(
-            exchange,
-            () ->
-                chain
-                    .filter(exchange)
-                    .doFinally(signal -> PermitReleaseFilter.closeUpstreamIfCancelled(exchange)),
-            admission -> PermitReleaseFilter.closeAtEnd(exchange, admission));
+    return new PolicyFilter(config.api, own, limiter);
   }
 
   /** The filter's arguments. */
