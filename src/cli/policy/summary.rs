@@ -67,6 +67,7 @@ fn attribute_as_json(handle: &Handle, slot: &AttributeSlot) -> Value {
         "needed": slot.requirement != Requirement::Optional,
         "or": handle.identities().filter(|_| recorded).collect::<Vec<_>>(),
         "header": header_for(handle, slot),
+        "needs_http_headers": needs_mapping(handle, slot),
     })
 }
 
@@ -106,6 +107,12 @@ fn header_for(api: &Handle, slot: &AttributeSlot) -> String {
     }
 }
 
+/// Returns whether forward-auth ignores the attribute's header unless `--http-headers` names it.
+fn needs_mapping(api: &Handle, slot: &AttributeSlot) -> bool {
+    let origin = api.slot(&slot.name).and_then(|index| api.slots().origin(index));
+    !matches!(origin, Some(Origin::Header(_))) && header_for(api, slot).starts_with("X-Toll-")
+}
+
 fn details(api: &Handle) -> String {
     [
         attributes_table(api),
@@ -120,15 +127,27 @@ fn details(api: &Handle) -> String {
 fn attributes_table(api: &Handle) -> String {
     let identities: Vec<&str> = api.identities().collect();
     let mut rows = vec![["", "attribute", "needed", "forward-auth header"].map(str::to_owned)];
+    let mut example = None;
     for slot in request_attributes(api) {
         let requirement = match slot.requirement {
             Requirement::Required => "yes".to_owned(),
             Requirement::Recorded => format!("yes, or {}", identities.join(" or ")),
             Requirement::Optional => "no".to_owned(),
         };
-        rows.push([String::new(), slot.name.to_string(), requirement, header_for(api, slot)]);
+        let mut header = header_for(api, slot);
+        if needs_mapping(api, slot) {
+            example.get_or_insert_with(|| format!("{}={header}", slot.name));
+            header += " *";
+        }
+        rows.push([String::new(), slot.name.to_string(), requirement, header]);
     }
-    if rows.len() > 1 { table(&rows, &[]) } else { String::new() }
+
+    let mut text = if rows.len() > 1 { table(&rows, &[]) } else { String::new() };
+    if let Some(example) = example {
+        text +=
+            &format!("  * ignored unless the server names it, as in `--http-headers {example}`\n");
+    }
+    text
 }
 
 /// Returns a note if the attributes that identify a customer were inferred rather than declared.

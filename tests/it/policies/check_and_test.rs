@@ -28,8 +28,9 @@ fn the_built_in_example_compiles_and_passes_its_tests() {
     assert_eq!((checked.code, checked.stderr.as_str()), (0, ""));
     let expected = "media: 5 classes, 5 limits (2 off), 9 tests
   attribute   needed  forward-auth header
-  team        yes     X-Toll-Team
-  request_id  no      X-Toll-Request-Id
+  team        yes     X-Toll-Team *
+  request_id  no      X-Toll-Request-Id *
+  * ignored unless the server names it, as in `--http-headers team=X-Toll-Team`
 ";
     assert_eq!(checked.stdout, expected);
     let tested = policy(&["test"]);
@@ -40,6 +41,23 @@ fn the_built_in_example_compiles_and_passes_its_tests() {
     let json = policy(&["test", "--json"]).json().remove(0);
     assert_eq!((&json["failed"], &json["errors"]), (&json!(0), &json!([])));
     assert_eq!(json["tests"].as_array().unwrap().len(), 9);
+}
+
+/// Regression: `policy check` listed headers that forward-auth ignored.
+#[test]
+fn check_marks_only_the_headers_that_need_a_setting() {
+    let directory = Directory::new("check-headers");
+    let text = "schema = 1\n[api.shop]\nattribute.team = { header = 'X-Toll-Team' }\n\
+                attribute.page = { query = 'page' }\n\
+                limit.a = { per = ['customer', 'ip', 'page', 'team'], fixed = '9/day' }";
+    let path = directory.write("shop.toml", text);
+    let stdout = policy(&["check", &path]).assert_success().stdout;
+    assert!(stdout.contains("`--http-headers customer=X-Toll-Customer`"), "{stdout}");
+
+    let json = policy(&["check", &path, "--json"]).json().remove(0);
+    let attributes = json["apis"][0]["attributes"].as_array().unwrap().iter();
+    let marked = attributes.filter(|attribute| attribute["needs_http_headers"] == true);
+    assert_eq!(marked.map(|attribute| &attribute["name"]).collect::<Vec<_>>(), ["customer"]);
 }
 
 #[test]
