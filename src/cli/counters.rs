@@ -91,8 +91,8 @@ pub(super) struct SetArgs {
 
 /// Reset the usage of a request's limits to zero
 ///
-/// Resets only the counters for the given attributes, and releases their permits. Exits 0 on
-/// success, even if no limit applies, and 2 on an error.
+/// Resets only the counters for the given attributes, and releases their permits. Values are
+/// literal: `*` is not a wildcard. Exits 0 on success, even if no limit applies, and 2 on an error.
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper reset media \"POST /v1/images\" team=t1
@@ -137,7 +137,7 @@ impl ReportArgs {
                 }
                 answer => answer?,
             };
-            Ok(prepared.print(&answer, "charged", "charge"))
+            Ok(prepared.print(&answer, "charged", "charge", None))
         })
     }
 }
@@ -162,7 +162,7 @@ impl Adjust {
                 }
                 answer => answer?,
             };
-            Ok(prepared.print(&answer, "adjusted", "adjust"))
+            Ok(prepared.print(&answer, "adjusted", "adjust", self.request.pattern_attribute()))
         })
     }
 }
@@ -179,7 +179,7 @@ impl SetArgs {
             let CheckSender { client, handle, args, .. } = &prepared;
             let limit = self.limit.index(&handle.description())?;
             let answer = client.set(handle, args, limit, self.used, None).await?;
-            Ok(prepared.print(&answer, word, word))
+            Ok(prepared.print(&answer, word, word, self.request.pattern_attribute()))
         })
     }
 }
@@ -227,7 +227,17 @@ impl LimitArg {
 
 impl CheckSender {
     /// Prints the result. `past` and `verb` name the operation, such as "charged" and "charge".
-    fn print(&self, answer: &SetAnswer, past: &str, verb: &str) -> ExitCode {
+    /// `pattern` is an attribute whose value the user may have meant as a pattern.
+    fn print(&self, answer: &SetAnswer, past: &str, verb: &str, pattern: Option<&str>) -> ExitCode {
+        let pattern = pattern.filter(|_| answer.counters > 0);
+        if let Some(name) = pattern {
+            super::warn(&format!(
+                "the value of `{name}` is literal, not a wildcard or a network, so no other \
+                 counter has changed. Name each value (`tollkeeper top` lists the denied ones), or \
+                 suspend the limit with `tollkeeper override set API.LIMIT '*' off --for 1h`"
+            ));
+        }
+
         let effects = self.take_effects();
         for SkippedLimitReport { limit, message, .. } in &effects.skipped {
             super::warn(&format!("the report skipped `{limit}`: {message}"));
@@ -248,6 +258,9 @@ impl CheckSender {
             0 => format!("nothing to {verb} · no limit applies"),
             counters => format!("{past} {}", text::pluralize(counters.into(), "counter")),
         };
+        if let Some(name) = pattern {
+            lines += &format!(" · only for this literal value of `{name}`");
+        }
         if let Some(charged) = effects.charged.as_ref().filter(|charged| !charged.is_empty()) {
             lines += &format!(" · {}", charged.join(", "));
         }

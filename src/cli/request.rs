@@ -1,5 +1,6 @@
 //! The arguments that describe a request, and their conversion to a check in the binary protocol.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use clap::Args;
@@ -215,6 +216,17 @@ impl RequestArgs {
             args = args.cost(meter.clone(), *units);
         }
         Ok(CheckSender { client, handle, args, json: self.json, trailers: None })
+    }
+
+    /// Returns the first attribute whose value looks like a wildcard or an IP network.
+    pub(super) fn pattern_attribute(&self) -> Option<&str> {
+        let is_network = |value: &str| {
+            value.split_once('/').is_some_and(|(address, _)| address.parse::<IpAddr>().is_ok())
+        };
+        let mut attributes = self.attributes.iter();
+        let found =
+            attributes.find(|Attribute { value, .. }| value.contains('*') || is_network(value));
+        found.map(|attribute| attribute.name.as_str())
     }
 
     /// Assigns the attributes to the slots of `description`.

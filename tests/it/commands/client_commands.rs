@@ -44,6 +44,28 @@ fn exit_codes_are_0_allowed_and_1_denied() {
     );
 }
 
+/// Regression: `reset` with `ip=*` printed "reset 1 counter", and lifted no ban.
+#[test]
+fn a_change_of_counters_says_that_a_pattern_is_literal() {
+    let (_directory, daemon) = slow("literal");
+    let run_client = |words: &[&str], user: &str| {
+        daemon.client_command(&[&[words[0], "slow", "POST /x", user], &words[1..]].concat())
+    };
+    run_client(&["check", "--count", "2"], "user=ada").assert_success();
+    for words in [&["reset"][..], &["set", "--used", "0"], &["adjust", "--by=-1"]] {
+        for user in ["user=*", "user=a*", "user=10.0.0.0/8"] {
+            let output = run_client(words, user).assert_success();
+            assert!(output.stdout.contains("only for this literal value of `user`"), "{output:?}");
+            assert!(output.stderr.contains("not a wildcard"), "{output:?}");
+        }
+    }
+    assert_eq!(run_client(&["check"], "user=ada").code, 1);
+
+    let exact = run_client(&["reset"], "user=ada");
+    assert_eq!((&*exact.stdout, &*exact.stderr), ("reset 1 counter\n", ""));
+    assert_eq!(run_client(&["check"], "user=ada").code, 0);
+}
+
 #[test]
 fn a_check_that_can_wait_shows_its_delay() {
     let directory = Directory::new("can-wait");
