@@ -55,7 +55,8 @@ pub(super) enum ClusterCommand {
     /// Run this command against the leader. The new node is not promoted while it is more than 64
     /// log entries behind, so the cluster never waits for it. If --timeout expires or you interrupt
     /// the command, the node remains a learner: it keeps replicating the log, but does not vote.
-    /// Run the same command again to finish, or `cluster remove` to undo it.
+    /// Run the same command again to finish, or `cluster remove` to undo it. If --admin lists all
+    /// nodes, the command continues through a change of leader.
     ///
     /// Exits 0 once the node is a voter, and 2 on an error or timeout.
     #[command(after_help = "Examples:

@@ -1,7 +1,7 @@
 //! The commands' blocking client for the admin API.
 
 pub(super) mod addresses;
-mod discovery;
+pub(super) mod discovery;
 pub(super) mod retrying;
 
 use std::error::Error;
@@ -31,6 +31,10 @@ use addresses::{AdminAddress, AdminAddresses};
 
 /// How long a server may go without responding to either the request or a `liveness` probe.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a query may take even if every probe succeeds. Unlike a change, a query does little
+/// work, and health checks wait for it.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A download is synced in increments of this size, because one long sync would stall a Raft log on
 /// the same disk.
@@ -110,7 +114,8 @@ impl AdminClient {
 
     pub(super) fn get_text(&self, path: &str) -> Result<String, AdminError> {
         let request = self.connect(IDLE_TIMEOUT)?.get(self.url(path));
-        read_body(self.authorize(request)?.call(), IDLE_TIMEOUT)
+        let request = self.authorize(request)?.config().timeout_global(Some(QUERY_TIMEOUT));
+        read_body(request.build().call(), IDLE_TIMEOUT)
     }
 
     /// Streams the response body to `out`, and calls `sync` after every `SYNC_BYTES` and at the
@@ -213,6 +218,7 @@ impl AdminClient {
     /// directly.
     fn agent(&self, timeout: Duration) -> Result<ureq::Agent, AdminError> {
         let config = ureq::Agent::config_builder()
+            .timeout_resolve(Some(timeout))
             .timeout_connect(Some(timeout))
             .timeout_send_request(Some(timeout))
             .timeout_send_body(Some(timeout))
@@ -221,7 +227,7 @@ impl AdminClient {
             .http_status_as_error(false)
             .user_agent(concat!("tollkeeper/", env!("CARGO_PKG_VERSION")));
 
-        let agent = |config| liveness::agent(config, self.url("/livez"), timeout);
+        let agent = |config| liveness::agent(config, timeout);
         let Some(directory) = &self.tls.directory else { return Ok(agent(config.build())) };
         let tls = tls_config(directory).map_err(|error| {
             AdminError::Refused(format!("--tls {}: {error}", directory.display()))
@@ -349,6 +355,27 @@ mod tests {
         });
         assert!(matches!(node.get::<u8>("/v1/x"), Ok((7, _))));
         server.join().unwrap();
+    }
+
+    /// Regression: the transport ignored the request's deadline for as long as probes succeeded.
+    #[test]
+    fn a_deadline_holds_although_the_server_answers_probes() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let node = client_of(&listener);
+        std::thread::spawn(move || {
+            let _unanswered = listener.accept();
+            for mut probe in listener.incoming().flatten() {
+                let head = BufReader::new(&probe).lines().map_while(Result::ok);
+                head.take_while(|line| !line.is_empty()).for_each(drop);
+                let answer = b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
+                let _ = probe.write_all(answer);
+            }
+        });
+        let Ok(agent) = node.agent(IDLE_TIMEOUT) else { panic!("no agent") };
+        let request = agent.get(node.url("/v1/x")).config();
+        let error =
+            request.timeout_global(Some(Duration::from_secs(2))).build().call().unwrap_err();
+        assert!(matches!(error, ureq::Error::Other(_) | ureq::Error::Timeout(_)), "{error}");
     }
 
     /// Once, a server that was busy with a change was called unreachable. Operators looked for a

@@ -2,7 +2,8 @@
 //!
 //! No fixed timeout suits both: a snapshot or a change can take minutes, but a hung server should
 //! be reported in seconds. While a response is pending, this transport probes `/livez` on a second
-//! connection, and each successful probe resets the timeout.
+//! connection to the same server, and each successful probe resets the timeout. A request's own
+//! deadline holds whatever the probes say.
 
 use std::time::{Duration, Instant};
 
@@ -20,32 +21,40 @@ const TOTAL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// With an idle timeout of 20 s, for example, the server is probed after every 2 s without input.
 const PROBES_PER_TIMEOUT: u32 = 10;
 
-/// Returns an agent whose reads fail once the server has responded to neither the request nor
-/// `probe_url` for `idle_timeout`.
-pub(super) fn agent(config: Config, probe_url: String, idle_timeout: Duration) -> Agent {
-    let liveness = LivenessProbe { prober: config.new_agent(), probe_url, idle_timeout };
+/// Returns an agent whose reads fail once the server has responded to neither the request nor a
+/// probe for `idle_timeout`.
+pub(super) fn agent(config: Config, idle_timeout: Duration) -> Agent {
+    let liveness = LivenessProbe { prober: config.new_agent(), idle_timeout };
     Agent::with_parts(config, DefaultConnector::new().chain(liveness), DefaultResolver::default())
 }
 
 #[derive(Clone, Debug)]
 struct LivenessProbe {
     prober: Agent,
-    probe_url: String,
     idle_timeout: Duration,
 }
 
 impl LivenessProbe {
-    fn is_alive(&self, timeout: Duration) -> bool {
-        let probe = self.prober.get(&self.probe_url).config().timeout_global(Some(timeout));
-        probe.build().call().is_ok_and(|answer| answer.status().is_success())
+    fn is_alive(&self, url: &str, timeout: Duration) -> bool {
+        let probe = self.prober.get(url).config().timeout_global(Some(timeout));
+        probe.build().call().is_ok_and(|mut response| {
+            response.status().is_success() && response.body_mut().read_to_vec().is_ok()
+        })
     }
 }
 
 impl<T: Transport> Connector<T> for LivenessProbe {
     type Out = ProbedTransport<T>;
 
-    fn connect(&self, _: &ConnectionDetails, inner: Option<T>) -> Result<Option<Self::Out>, Error> {
-        Ok(inner.map(|inner| ProbedTransport { inner, liveness: self.clone() }))
+    fn connect(
+        &self,
+        details: &ConnectionDetails,
+        inner: Option<T>,
+    ) -> Result<Option<Self::Out>, Error> {
+        let scheme = details.uri.scheme_str().unwrap_or_default();
+        let authority = details.uri.authority().map_or("", |authority| authority.as_str());
+        let probe_url = format!("{scheme}://{authority}/livez");
+        Ok(inner.map(|inner| ProbedTransport { inner, liveness: self.clone(), probe_url }))
     }
 }
 
@@ -53,6 +62,7 @@ impl<T: Transport> Connector<T> for LivenessProbe {
 struct ProbedTransport<T> {
     inner: T,
     liveness: LivenessProbe,
+    probe_url: String,
 }
 
 impl<T: Transport> Transport for ProbedTransport<T> {
@@ -60,20 +70,22 @@ impl<T: Transport> Transport for ProbedTransport<T> {
         let began = Instant::now();
         let idle_timeout = self.liveness.idle_timeout;
         let pause = idle_timeout / PROBES_PER_TIMEOUT;
+        let total_timeout = TOTAL_TIMEOUT.min(*timeout.after);
         let mut last_response_at = began;
 
         loop {
             let read = self.inner.await_input(NextTimeout { after: pause.into(), ..timeout });
-            let left = idle_timeout.saturating_sub(last_response_at.elapsed());
-            if !matches!(read, Err(Error::Timeout(_))) || left.is_zero() {
+            let idle_left = idle_timeout.saturating_sub(last_response_at.elapsed());
+            if !matches!(read, Err(Error::Timeout(_))) || idle_left.is_zero() {
                 return read;
             }
-            if began.elapsed() >= TOTAL_TIMEOUT {
-                let reason = "the server is alive, but the request timed out after one hour";
-                return Err(Error::Other(reason.into()));
+            let total_left = total_timeout.saturating_sub(began.elapsed());
+            if total_left.is_zero() {
+                return Err(Error::Other("the server is alive, but the request timed out".into()));
             }
 
-            if left > pause && self.liveness.is_alive(left - pause) {
+            let left = idle_left.min(total_left);
+            if left > pause && self.liveness.is_alive(&self.probe_url, left - pause) {
                 last_response_at = Instant::now();
             }
         }

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::admin::bodies::{
@@ -14,6 +16,7 @@ use crate::admin::bodies::{
 use crate::policy::parse_time;
 
 use super::argument_error::ArgumentError;
+use super::http::discovery::{is_during_election, is_from_follower};
 use super::http::{AdminClient, AdminError, AdminResult};
 use super::{CommandResult, fail, succeed, warn};
 
@@ -21,6 +24,9 @@ use super::{CommandResult, fail, succeed, warn};
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long a step of adding a node is retried while leadership moves.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, thiserror::Error)]
 #[error("`{0}` is not a valid node; expected N=HOST:PORT, such as 1=10.0.0.1:7441")]
@@ -238,21 +244,14 @@ fn add(
     peer: String,
     timeout: u64,
 ) -> Result<(u64, String), ExitCode> {
-    let added = client.post_with_timeout::<Value>(
-        "/v1/cluster/add",
-        &bodies::AddNodeRequest { node, peer },
-        IDLE_TIMEOUT,
-    );
+    let request = bodies::AddNodeRequest { node, peer };
+    let added = post_to_leader::<Value>(client, "/v1/cluster/add", &request);
     let node = added.map_err(|error| error.print(client))?.0["node"].as_u64().unwrap_or(node);
 
     let began = Instant::now();
     let bar = (!client.json && std::io::stderr().is_terminal()).then(|| spinner(node));
     let outcome = loop {
-        let progress = match client.post_with_timeout(
-            "/v1/cluster/promote",
-            &NodeRequest { node },
-            IDLE_TIMEOUT,
-        ) {
+        let progress = match post_to_leader(client, "/v1/cluster/promote", &NodeRequest { node }) {
             Ok((Promotion::Votes, json)) => break Ok((node, json)),
             Ok((Promotion::Learns { lag: Some(lag), lag_max }, _)) => {
                 format!("{lag} entries behind; at most {lag_max} are allowed")
@@ -284,6 +283,36 @@ fn add(
              to undo this"
         ))
     })
+}
+
+/// Posts an idempotent request, and repeats it during a leader transfer or an election.
+fn post_to_leader<T: DeserializeOwned>(
+    client: &AdminClient,
+    path: &str,
+    body: &impl Serialize,
+) -> AdminResult<T> {
+    let began = Instant::now();
+    loop {
+        match client.post_with_timeout(path, body, IDLE_TIMEOUT) {
+            Err(error) if is_temporary(&error, client) && began.elapsed() < LEADER_TIMEOUT => {
+                std::thread::sleep(POLL_INTERVAL);
+            }
+            answer => return answer,
+        }
+    }
+}
+
+/// Returns whether a node in `--admin` may soon accept the request that got `error`.
+fn is_temporary(error: &AdminError, client: &AdminClient) -> bool {
+    match error {
+        // A new leader rejects a membership change until it has committed the previous one.
+        AdminError::Refused(reason) if reason.contains("undergoing a configuration change") => true,
+        // With only one address, a follower's refusal is final: it says where to run the command.
+        AdminError::Refused(reason) => {
+            is_during_election(reason) || (client.admin.has_several() && is_from_follower(reason))
+        }
+        AdminError::Unreachable(_) => false,
+    }
 }
 
 fn spinner(node: u64) -> ProgressBar {

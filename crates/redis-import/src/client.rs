@@ -3,7 +3,7 @@
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::os::unix::net::UnixStream;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use tollkeeper_platform::tls::{blocking, explain};
@@ -166,7 +166,11 @@ fn open(route: &Route, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Tra
             Err(io::Error::other("TLS is not supported on a Unix socket"))
         }
         Endpoint::Unix(path) => {
-            let stream = UnixStream::connect(path)?;
+            // Connecting blocks for as long as the backlog of a stalled server is full.
+            let (sender, connected) = mpsc::channel();
+            let path = path.clone();
+            std::thread::Builder::new().spawn(move || sender.send(UnixStream::connect(path)))?;
+            let stream = connected.recv_timeout(timeout).map_err(|_| io::ErrorKind::TimedOut)??;
             stream.set_read_timeout(Some(timeout))?;
             stream.set_write_timeout(Some(timeout))?;
             Ok(Box::new(stream))

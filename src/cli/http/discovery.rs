@@ -19,8 +19,16 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// have the same error code.
 const NOT_LEADER: [&str; 2] = ["this node is not the leader", "this node does not lead"];
 
+/// How a refusal starts during an election, in this release and in older ones.
+const NO_LEADER: [&str; 2] = ["no leader with a quorum", "no leader with a majority"];
+
+/// Returns whether a node has refused a request because it knows no leader.
+pub(in crate::cli) fn is_during_election(refusal: &str) -> bool {
+    NO_LEADER.iter().any(|start| refusal.starts_with(start))
+}
+
 /// Returns whether a node has refused a request, without any effect, because another node leads.
-pub(super) fn is_from_follower(refusal: &str) -> bool {
+pub(in crate::cli) fn is_from_follower(refusal: &str) -> bool {
     NOT_LEADER.iter().any(|start| refusal.starts_with(start))
 }
 
@@ -35,7 +43,10 @@ impl AdminClient {
         let agent = self.agent(PROBE_TIMEOUT)?;
         let mut chosen = None;
         for (index, address) in self.admin.all().iter().enumerate() {
-            let Ok(response) = self.probe(&agent, address, "/readyz")? else { continue };
+            let Ok(mut response) = self.probe(&agent, address, "/readyz")? else { continue };
+            if response.body_mut().read_to_vec().is_err() {
+                continue;
+            }
             if response.status().is_success() {
                 chosen = Some(index);
                 break;
@@ -76,11 +87,18 @@ impl AdminClient {
         Ok(())
     }
 
-    /// Returns the cluster status of each other listed node that responds.
+    /// Returns the cluster status of each other listed node, and warns of those that give none.
     pub(in crate::cli) fn other_statuses(&self) -> Vec<ClusterStatus> {
         let Ok(agent) = self.agent(PROBE_TIMEOUT) else { return Vec::new() };
         let others = self.admin.all().iter().filter(|address| *address != self.admin.current());
-        others.filter_map(|address| self.status_at(&agent, address)).collect()
+        let mut statuses = Vec::new();
+        for address in others {
+            match self.status_at(&agent, address) {
+                Some(status) => statuses.push(status),
+                None => warn(&format!("cannot read the alarms of {}", address.host_and_port)),
+            }
+        }
+        statuses
     }
 
     fn status_at(&self, agent: &ureq::Agent, address: &AdminAddress) -> Option<ClusterStatus> {

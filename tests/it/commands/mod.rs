@@ -5,6 +5,7 @@ mod bulk;
 mod client_commands;
 mod demo;
 mod example_command;
+mod frozen_servers;
 mod init_and_test_mode;
 mod replay;
 mod top;
