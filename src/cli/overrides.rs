@@ -45,20 +45,24 @@ pub(super) enum OverrideCommand {
     /// range, such as ip=198.51.100.0/24. Overrides survive a restart if the server has a data
     /// directory (`serve --data`), and are replicated to all nodes of a cluster.
     ///
+    /// An override for a key takes precedence over one for '*'. Only `'API.*' '*' allow` stops all
+    /// denials of an API, whatever its other overrides and its deny rules say.
+    ///
     /// Exits 0 once the override is set, and 2 on an error.
     #[command(after_help = "Examples:
   tollkeeper override set media.images_post team=t9 \"600/min burst 1200\" --until 2027-01-01
   tollkeeper override set media.read team=t9 shadow --for 1h --on-top --reason \"a loop on their side\"
   tollkeeper override set media.images_post team=t9 block --reason \"unpaid\"
   tollkeeper override set media.images_post '*' off --for 1h --reason \"incident 7\"
-  tollkeeper override set 'media.*' '*' off --for 10min")]
+  tollkeeper override set 'media.*' '*' allow --for 10min")]
     Set(SetOverrideArgs),
     /// List overrides with their keys, expiry times, authors and reasons
     List(ListArgs),
     /// Remove an override, effective from the next check. Exits 1 if there is no such override
     #[command(after_help = "Examples:
   tollkeeper override remove media.images_post team=t9
-  tollkeeper override remove media.images_post '*'")]
+  tollkeeper override remove media.images_post '*'
+  tollkeeper override remove 'media.*' '*'")]
     Remove(RemoveOverrideArgs),
     /// Import overrides from CSV or JSON lines
     ///
@@ -95,7 +99,7 @@ pub(super) struct SetOverrideArgs {
     limit: String,
     /// Key, followed by a quota or mode. The key is a value for each attribute in the limit's
     /// `per`, @hash=HASH from `tollkeeper top`, or '*' for all keys. The last argument is a quota
-    /// in policy syntax, or one of: block, unlimited, off, shadow, enforce
+    /// in policy syntax, or one of: block, unlimited, off, shadow, enforce, allow
     #[arg(value_name = "NAME=VALUE|'*' ... QUOTA|MODE", required = true, num_args = 2..)]
     words: Vec<String>,
     /// Expiry time, such as 2027-01-01 or 2027-01-01T12:00:00Z [default: no expiry]

@@ -82,4 +82,10 @@ INTENDED = [
         upgrade_note="`tollkeeper_connections_max`",
         fields=r"state metrics: connections_max\..*",
     ),
+    Intended(
+        name="warning about more specific overrides",
+        reason="An override that disables a limit for all keys did not say that other overrides or rules still deny.",
+        upgrade_note="warns if more specific overrides",
+        fields=r"admin overrides: (.*\.)?warning",
+    ),
 ]

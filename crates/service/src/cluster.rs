@@ -157,6 +157,8 @@ pub enum GatedChange {
     Batch,
     /// A stacked override, or an override for a network.
     Override,
+    /// An override that stops all denials of an API.
+    AllowOverride,
     /// An order for prepaid credits.
     Credits,
     /// The Redis command `INCREX`.

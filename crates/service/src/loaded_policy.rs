@@ -50,7 +50,8 @@ impl LoadedPolicy {
                 handles.iter().map(|handle| Handle::table_index(handle.number()) + 1).max();
             self.overridden.resize(table_len.unwrap_or_default(), false);
             for handle in handles {
-                let touched = handle.limits().iter().any(|limit| overrides.has_override(limit.id));
+                let touched = handle.limits().iter().any(|limit| overrides.has_override(limit.id))
+                    || overrides.has_allow(handle.api_number());
                 self.overridden[Handle::table_index(handle.number())] = touched;
             }
         }

@@ -1,5 +1,6 @@
 //! Tests usage totals, prepaid credits and fallback chains.
 
+mod allow_override;
 pub(crate) mod billing_day;
 mod charges;
 mod credits;

@@ -151,8 +151,11 @@ const OF_FORMAT_7: &[Use] = &[
 /// Format 8 changes how entries are applied. No policy or command in this table needs it.
 const OF_FORMAT_8: &[Use] = &[];
 
-/// The same holds for format 9.
-const OF_FORMAT_9: &[Use] = &[];
+/// What is new in the release of format 9.
+const OF_FORMAT_9: &[Use] = &[
+    Import("override import", "limit,key,quota\nshop.*,*,allow\n"),
+    Command("override set shop.* * allow --for 1h"),
+];
 
 /// The features by the data format of the release that has brought them.
 const FEATURES: [(u8, &[Use]); 7] = [
@@ -329,41 +332,30 @@ fn assert_requires_upgrade(fleet: &Fleet, features: &[Use]) {
     }
 }
 
-/// The release leads, so it must read each change as this build has written it.
-#[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn beside_format_6_a_cluster_accepts_exactly_what_that_release_knows() {
-    let Some(old) = binary_of_format(6) else { return };
-    let mut fleet = start_beside("features-6", &old);
-    assert_table_is_true(&fleet, &old, 6);
-    await_format(&fleet, 6);
-    fleet.make_leader(2);
-    assert_takes_up_to(&fleet, 6);
-    fleet.assert_tables_are_equal();
-
-    fleet.make_leader(0);
-    assert_requires_upgrade(&fleet, OF_FORMAT_7);
-    upgrade_third(&mut fleet);
-    for &feature in OF_FORMAT_7 {
-        use_feature(&fleet, 0, feature);
-    }
-    assert_cannot_join(&mut fleet, old);
-}
-
-/// The release leads, so it must read each change as this build has written it. Features of later formats
-/// must wait for the upgrade of its node.
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
 fn beside_format_7_a_cluster_accepts_exactly_what_that_release_knows() {
-    let Some(old) = binary_of_format(7) else { return };
-    let mut fleet = start_beside("features-7", &old);
-    assert_table_is_true(&fleet, &old, 7);
-    await_format(&fleet, 7);
+    leads_with_exactly_what_is_known(7);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn beside_format_8_a_cluster_accepts_exactly_what_that_release_knows() {
+    leads_with_exactly_what_is_known(8);
+}
+
+/// The release leads, so it must read each change as this build has written it. Features of later formats
+/// must wait for the upgrade of its node, and then the release cannot join.
+fn leads_with_exactly_what_is_known(format: u8) {
+    let Some(old) = binary_of_format(format) else { return };
+    let mut fleet = start_beside(&format!("features-{format}"), &old);
+    assert_table_is_true(&fleet, &old, format);
+    await_format(&fleet, format);
     fleet.make_leader(2);
-    assert_takes_up_to(&fleet, 7);
+    assert_takes_up_to(&fleet, format);
     fleet.assert_tables_are_equal();
 
-    let later = FEATURES.iter().filter(|(needed, _)| *needed > 7);
+    let later = FEATURES.iter().filter(|(needed, _)| *needed > format);
     let later: Vec<Use> = later.flat_map(|(_, uses)| uses.iter().copied()).collect();
     fleet.make_leader(0);
     assert_requires_upgrade(&fleet, &later);
@@ -371,22 +363,6 @@ fn beside_format_7_a_cluster_accepts_exactly_what_that_release_knows() {
     for feature in later {
         use_feature(&fleet, 0, feature);
     }
-    assert_cannot_join(&mut fleet, old);
-}
-
-/// The release can lead with all features. Once its node is upgraded, the release cannot join.
-#[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
-fn beside_format_8_a_cluster_takes_every_feature() {
-    let Some(old) = binary_of_format(8) else { return };
-    let mut fleet = start_beside("features-8", &old);
-    assert_table_is_true(&fleet, &old, 8);
-    await_format(&fleet, 8);
-    fleet.make_leader(2);
-    assert_takes_up_to(&fleet, LATEST_FORMAT);
-    fleet.assert_tables_are_equal();
-
-    upgrade_third(&mut fleet);
     assert_cannot_join(&mut fleet, old);
 }
 

@@ -268,7 +268,7 @@ impl Search<'_> {
             let Some(reading) = reading else { continue };
 
             let overrides = self.loaded.context(now).overrides;
-            let for_all = overrides.and_then(|all| all.find_for_all(limit.id, now.utc));
+            let for_all = overrides.and_then(|all| limit.override_for_all_keys(all, now.utc));
             let has_override = found.active_override.is_some() && found.active_override != for_all;
             if has_override || has_billing(service, limit, charge.key, &reading) {
                 activity.records = Presence::Found;

@@ -134,7 +134,13 @@ const VERSIONS: &[Version] = &[
         ..FIRST
     },
     Version { apply_version: CORRECTIONS_APPLY_VERSION, protocol: 11, language: 8, ..FIRST },
-    Version { apply_version: GRACE_PERIOD_APPLY_VERSION, protocol: 12, language: 8, ..FIRST },
+    Version {
+        apply_version: GRACE_PERIOD_APPLY_VERSION,
+        protocol: 12,
+        language: 8,
+        required_by_change: OperatorChange::sets_allow_override,
+        ..FIRST
+    },
 ];
 
 const _: () = assert!(
@@ -370,6 +376,8 @@ mod tests {
             OperatorChange::Credits(CreditChanges { at: 0, changes: Vec::new() }),
         ];
         assert_eq!(changes.map(apply_version), [1, 6, 7, 8]);
+        let allow = OverrideRecord { quota: Some("allow".into()), ..OverrideRecord::default() };
+        assert_eq!(apply_version(OperatorChange::SetOverride(allow)), 11);
         assert_eq!([0, 1, 2, 3].map(apply_version_for_tag), [1, 4, 5, 6]);
         let tag = |command| {
             version_tag(&CommandBatch { commands: vec![command], ..CommandBatch::default() })

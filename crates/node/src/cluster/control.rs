@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use tollkeeper_cluster::change::Change;
 use tollkeeper_cluster::versions::{
     BILLING_APPLY_VERSION, CHANGE_BATCH_APPLY_VERSION, CORRECTIONS_APPLY_VERSION,
-    HOLDS_APPLY_VERSION, OVERRIDE_APPLY_VERSION,
+    GRACE_PERIOD_APPLY_VERSION, HOLDS_APPLY_VERSION, OVERRIDE_APPLY_VERSION,
 };
 use tollkeeper_cluster::{
     CAUGHT_UP_ENTRIES, CatchUpStatus, ClockRepairError, ClusterNode, LocalSnapshot,
@@ -270,6 +270,7 @@ impl Peers for ClusterBridge {
         let apply_version = match change {
             GatedChange::Batch => CHANGE_BATCH_APPLY_VERSION,
             GatedChange::Override => OVERRIDE_APPLY_VERSION,
+            GatedChange::AllowOverride => GRACE_PERIOD_APPLY_VERSION,
             GatedChange::Credits | GatedChange::Increx => BILLING_APPLY_VERSION,
             GatedChange::PartialRevocation => HOLDS_APPLY_VERSION,
             GatedChange::PolicyHistory => CORRECTIONS_APPLY_VERSION,

@@ -9,7 +9,7 @@ use tollkeeper_engine::time::UtcTime;
 use crate::compiled::Policy;
 use crate::runtime::handle::Handle;
 use crate::runtime::limit::{Limit, strip_window};
-use crate::runtime::overrides::{Override, OverrideTarget};
+use crate::runtime::overrides::{ALLOW, Override, OverrideTarget};
 use crate::text::error::did_you_mean;
 use crate::text::keywords::Mode;
 use crate::text::quota::QuotaText;
@@ -56,6 +56,9 @@ impl OverrideText<'_> {
             let help = did_you_mean(self.api, policy.apis()).unwrap_or_default();
             return Err(OverrideError::UnknownApi { api: self.api.to_owned(), help });
         };
+        if self.quota == Some(ALLOW) {
+            return self.allow_targets(handle);
+        }
         if self.limit == ALL_LIMITS {
             return self.targets_for_all_limits(policy, handle);
         }
@@ -84,8 +87,13 @@ impl OverrideText<'_> {
                 continue;
             }
             let blocks = quota.is_some() && self.quota.map(str::trim) == Some("block");
-            let value =
-                Override { quota, mode: self.mode, until: self.until, blocks, is_stacked: false };
+            let value = Override {
+                quota,
+                mode: self.mode,
+                until: self.until,
+                blocks,
+                ..Override::default()
+            };
 
             let for_all_keys = OverrideTarget { limit: limit.id, key: None, network: None, value };
             for &HashedKey { hash, network } in &keys {
@@ -100,6 +108,19 @@ impl OverrideText<'_> {
             }
         }
         if targets.is_empty() { Err(OverrideError::NoChange) } else { Ok(targets) }
+    }
+
+    /// Returns the targets of an `allow` override. They include the limits that are off, which
+    /// another override may turn on.
+    fn allow_targets(&self, handle: &Handle) -> Result<Vec<OverrideTarget>, OverrideError> {
+        if self.limit != ALL_LIMITS || self.key.is_some() || self.mode.is_some() {
+            return Err(OverrideError::PartialAllow { api: self.api.to_owned() });
+        }
+
+        let value = Override::allow(self.until);
+        let target =
+            |limit: &Limit| OverrideTarget { limit: limit.id, key: None, network: None, value };
+        Ok(handle.limits.iter().map(target).collect())
     }
 
     /// Returns the targets of an override of `*`. It cannot have a key or a numeric quota, because

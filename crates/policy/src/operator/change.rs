@@ -157,6 +157,12 @@ impl OperatorChange {
         })
     }
 
+    pub fn sets_allow_override(&self) -> bool {
+        self.parts()
+            .iter()
+            .any(|part| matches!(part, Self::SetOverride(record) if record.is_allow()))
+    }
+
     pub fn is_stacked_override(&self) -> bool {
         self.parts().iter().any(|part| {
             matches!(

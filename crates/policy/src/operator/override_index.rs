@@ -93,6 +93,9 @@ impl OverrideIndex {
             let value = Override { is_stacked: record.layer > 0, ..target.value };
             self.compiled.set(target, sequence, Some(value));
         }
+        if let Some(api) = allowed_api(record, policy) {
+            self.compiled.set_allow(api, sequence, Some(Override::allow(record.until)));
+        }
         Ok(targets.len())
     }
 
@@ -117,6 +120,9 @@ impl OverrideIndex {
         let targets = targets.unwrap_or_default();
         for target in &targets {
             self.compiled.set(target, *sequence, None);
+        }
+        if let Some(api) = allowed_api(record, policy) {
+            self.compiled.set_allow(api, *sequence, None);
         }
         targets.len()
     }
@@ -184,6 +190,14 @@ impl OverrideIndex {
     pub fn bytes_of(record: &OverrideRecord, counters: usize) -> u64 {
         OverrideRecords::bytes_of(record) + counters as u64 * Overrides::COUNTER_BYTES
     }
+}
+
+/// Returns the number of the API, if `record` is an `allow` override.
+fn allowed_api(record: &OverrideRecord, policy: &Policy) -> Option<usize> {
+    if !record.is_allow() {
+        return None;
+    }
+    Some(policy.find_handle(&record.api, None)?.api_number())
 }
 
 /// Returns the limit ids of the windows that an override targets.

@@ -10,7 +10,7 @@ use tollkeeper_engine::time::UtcTime;
 use crate::compile::overrides::{OverrideError, OverrideText};
 use crate::compiled::Policy;
 use crate::maxima::LAYERS_MAX;
-use crate::runtime::overrides::OverrideTarget;
+use crate::runtime::overrides::{ALLOW, OverrideTarget};
 use crate::runtime::trie::Trie;
 use crate::text::keywords::Mode;
 use crate::text::quota::periods_in;
@@ -22,7 +22,7 @@ pub struct OverrideRecord {
     pub limit: String,
     /// A value for each attribute in the limit's `per`, sorted by attribute. `None` means all keys.
     pub key: Option<Vec<(String, String)>>,
-    /// The new quota, in policy syntax.
+    /// The new quota, in policy syntax, or `allow`.
     pub quota: Option<String>,
     pub mode: Option<Mode>,
     /// When the override expires.
@@ -78,6 +78,12 @@ impl OverrideRecord {
             && self
                 .targets(policy)
                 .is_ok_and(|all| all.iter().any(|target| target.network.is_some()))
+    }
+
+    /// Returns whether the override stops all denials of its API. Releases up to 0.6.0 reject such
+    /// an override, or list a stored one as not in effect.
+    pub fn is_allow(&self) -> bool {
+        self.quota.as_deref() == Some(ALLOW)
     }
 
     /// Returns whether the quota is per calendar quarter or year.

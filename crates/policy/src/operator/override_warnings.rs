@@ -6,7 +6,8 @@ use crate::compiled::Policy;
 use crate::runtime::key::KeyPart;
 use crate::runtime::key::matches_name;
 use crate::runtime::limit::Limit;
-use crate::text::keywords::Mode;
+use crate::runtime::overrides::Overrides;
+use crate::text::keywords::{Mode, RuleEffect};
 
 use super::override_records::{OverrideRecord, StoredOverride};
 
@@ -15,11 +16,67 @@ impl OverrideRecord {
     /// limit and key.
     pub fn warning(&self, policy: &Policy, earlier: &[StoredOverride]) -> Option<String> {
         let warnings = [
+            self.allow_warning(policy),
             self.wildcard_warning(policy),
             self.billing_warning(policy),
             self.chain_warning(policy, earlier),
         ];
         warnings.into_iter().flatten().reduce(|first, second| format!("{first}; {second}"))
+    }
+
+    /// Warns if `overrides` or rules take precedence over this override. Scans the overrides for
+    /// single keys, so it is too slow for every row of an import.
+    pub fn precedence_warning(&self, policy: &Policy, overrides: &Overrides) -> Option<String> {
+        let api = policy.find_handle(&self.api, None).filter(|_| !self.is_allow())?;
+        let name = api.api();
+        let is_for_api = self.limit == "*";
+        let replaces_allow = is_for_api && self.layer == 0;
+        if overrides.allows_api(api.api_number(), self.set_at) && !replaces_allow {
+            return Some(format!(
+                "`{name}` has an `allow` override, so nothing is denied until that override ends"
+            ));
+        }
+
+        let is_unlimited = self.quota.as_deref() == Some("unlimited");
+        let stops_denials = is_unlimited || matches!(self.mode, Some(Mode::Off | Mode::Shadow));
+        if self.key.is_some() || !stops_denials {
+            return None;
+        }
+
+        let limits = api.limits().iter().filter(|limit| is_for_api || limit.is_named(&self.limit));
+        let limits: Vec<&Limit> = limits.collect();
+        let has_keyed = overrides.can_deny_some_key(&limits, self.set_at);
+        let has_rules = api.rules().iter().any(|rule| rule.effect == RuleEffect::Deny);
+        let has_balances = self.mode.is_none() && limits.iter().any(|limit| limit.is_prepaid());
+        let causes = [
+            has_keyed.then_some("more specific overrides (see `tollkeeper override list`)"),
+            (is_for_api && has_rules).then_some("deny rules"),
+            (is_for_api && has_balances).then_some("prepaid balances"),
+        ];
+        let causes: Vec<&str> = causes.into_iter().flatten().collect();
+        (!causes.is_empty()).then(|| {
+            format!(
+                "{} still apply, and can deny requests. To stop all denials of `{name}`, run \
+                 `tollkeeper override set '{name}.*' '*' allow`",
+                causes.join(" and ")
+            )
+        })
+    }
+
+    /// Says what an `allow` override lets through, and how to end it.
+    fn allow_warning(&self, policy: &Policy) -> Option<String> {
+        let api = policy.find_handle(&self.api, None).filter(|_| self.is_allow())?;
+        let name = api.api();
+        let billing = if api.limits().iter().any(Limit::is_billed) {
+            " Requests beyond a quota or balance are not billed, and leave a gap in the totals."
+        } else {
+            ""
+        };
+        let on_top = if self.layer > 0 { " --on-top" } else { "" };
+        Some(format!(
+            "`{name}` now allows all requests, even those that a block or a deny rule would \
+             deny.{billing} To undo this, run `tollkeeper override remove '{name}.*' '*'{on_top}`"
+        ))
     }
 
     /// Warns if a lower quota would only move usage to a billed limit later in a fallback chain.

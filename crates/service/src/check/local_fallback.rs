@@ -233,12 +233,14 @@ impl FallbackDecider<'_> {
         }
 
         // The strictest setting among the request's limits wins.
-        match settings.max() {
-            Some(WhenUnavailable::Deny) => Fallback::Fail(error),
-            _ if charges.iter().any(|charge| is_unpayable(item, handle, charge, loaded)) => {
+        let setting = settings.max();
+        let fails_closed = setting == Some(WhenUnavailable::Deny)
+            || charges.iter().any(|charge| is_unpayable(item, handle, charge, loaded));
+        match setting {
+            _ if fails_closed && !handle.allows_all(&loaded.context(self.core.now())) => {
                 Fallback::Fail(error)
             }
-            Some(WhenUnavailable::Local) if may_decide => Fallback::Local,
+            Some(WhenUnavailable::Local) if may_decide && !fails_closed => Fallback::Local,
             _ => Fallback::FailOpen,
         }
     }

@@ -170,8 +170,11 @@ impl Submitter<'_> {
         }
     }
 
-    /// Fails if `changes` include a stacked or network override that a member does not support.
+    /// Fails if `changes` include a kind of override that a member does not support.
     pub(super) fn check_members_support(self, changes: &WeightedChanges) -> Result<(), RowsError> {
+        if changes.iter().any(|(change, _)| change.sets_allow_override()) {
+            self.require_member_support(GatedChange::AllowOverride)?;
+        }
         let Err(refusal) = self.require_member_support(GatedChange::Override) else {
             return Ok(());
         };

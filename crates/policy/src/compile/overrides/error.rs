@@ -23,6 +23,11 @@ pub enum OverrideError {
          for the key `*`"
     )]
     NotForAllLimits,
+    #[error(
+        "`allow` applies only to a whole API, as '{api}.*' '*' allow, and takes no mode; for one \
+         limit or key, set `unlimited`, `shadow` or `off`"
+    )]
+    PartialAllow { api: String },
     /// The hash given in place of the key is malformed.
     #[error(transparent)]
     Hash(#[from] ParseHashError),

@@ -74,16 +74,7 @@ impl Limit {
         facts: &Facts<'_>,
         context: &Context<'_>,
     ) -> bool {
-        if !matches!(charge.quota, Quota::Blocked(_)) {
-            return false;
-        }
-
-        match self.active_override(facts, context).filter(|found| found.quota.is_some()) {
-            Some(found) => found.blocks,
-            None => {
-                self.chain.is_blocked.as_ref().is_some_and(|all| all.find(facts) == Ok(Some(&true)))
-            }
-        }
+        matches!(charge.quota, Quota::Blocked(_)) && self.has_block(facts, context)
     }
 }
 
@@ -155,10 +146,11 @@ impl Limits {
             }
 
             let mut splits = first_link.chain.is_split;
+            let mut last_link = windows.clone();
             for rank in 0..LINKS_MAX {
                 let mut link = None;
                 let mut ends_chain = false;
-                for position in windows {
+                for position in windows.clone() {
                     let limit = &self[request_charges.limit(position)];
                     let charge = request_charges.charge(position);
                     charge.on = ChargeOn::Chain(ChainPosition {
@@ -167,6 +159,7 @@ impl Limits {
                         sharing: CostSharing::Whole,
                     });
                     link = Some(limit);
+                    last_link = windows.clone();
 
                     let is_free = limit.pricing.is_zero_cost(charge.effect, charge.cost);
                     ends_chain |= is_free || limit.is_blocked(charge, facts, context);
@@ -180,6 +173,9 @@ impl Limits {
                     self.append_fallback(link, facts, context, cache, &mut request_charges)?;
             }
 
+            if first_link.allows_all(context) {
+                last_link.for_each(|at| request_charges.charge(at).effect = Effect::Shadow);
+            }
             if splits {
                 request_charges.mark_split(chain_number, first_link.sharing());
             }
@@ -239,13 +235,22 @@ impl Limits {
         {
             match window.charge_for_check(facts, context, cache) {
                 Ok(None) => {}
+                // Under `allow`, the previous link takes the excess if this link cannot pay.
+                Ok(Some(Charge { quota: Quota::Blocked(_), .. }))
+                    if window.allows_all(context) && !window.falls_through(facts, context) =>
+                {
+                    request_charges.truncate(from);
+                    break;
+                }
                 Ok(Some(charge)) => {
                     request_charges.charges.push(charge);
                     request_charges.limits.push(index);
                     request_charges.count += 1;
                 }
                 // A missing attribute ends the chain instead of failing the request.
-                Err(ChargeError::Value(BadSlot { problem: ValueProblem::Missing, .. })) => {
+                Err(ChargeError::Value(BadSlot { problem, .. }))
+                    if problem == ValueProblem::Missing || window.allows_all(context) =>
+                {
                     request_charges.truncate(from);
                     break;
                 }

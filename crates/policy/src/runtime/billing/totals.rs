@@ -28,7 +28,7 @@ use crate::runtime::handle::Handle;
 use crate::runtime::handle::accounts::IdentitySlot;
 use crate::runtime::limit::Limit;
 use crate::runtime::limit::calendar::{CalendarCache, CalendarWindow, WindowError};
-use crate::runtime::limit::charge::Context;
+use crate::runtime::limit::charge::{Context, RequestCache};
 use crate::runtime::limit::key::{KeyPart, attribute_in};
 use crate::runtime::limit::name::append;
 use crate::runtime::limit::scratch::Scratch;
@@ -54,6 +54,13 @@ impl Limit {
     ) -> bool {
         (self.retention.keep.is_some() || self.chain.otherwise.is_some())
             && self.mode_for(facts, context) == Mode::Off
+    }
+
+    /// Returns whether an `allow` override lets a request with an unusable attribute pass, although
+    /// the limit or a fallback may keep totals.
+    pub(in crate::runtime) fn may_miss_totals_if_unusable(&self, context: &Context<'_>) -> bool {
+        (self.retention.keep.is_some() || self.chain.otherwise.is_some())
+            && self.allows_all(context)
     }
 
     /// Returns whether the policy lets this limit pay for the request, ignoring overrides.
@@ -228,7 +235,8 @@ impl Handle {
         None
     }
 
-    /// Returns the totals that miss the units of `part` because a limit is off.
+    /// Returns the totals that miss the units of `part` because a limit is off, or could not use
+    /// the request's attributes under an `allow` override.
     #[cold]
     pub fn unbilled_totals(
         &self,
@@ -244,12 +252,17 @@ impl Handle {
         for (index, limit) in (0..).zip(&self.limits) {
             let is_requested = match part.limits {
                 Some(named) => named.contains(&index),
-                None => !limit.chain.is_fallback && limit.applies_to(&facts),
+                None => !limit.chain.is_fallback && limit.scope.includes(&facts),
             };
-            if is_requested
-                && limit.may_miss_totals(&facts, context)
-                && !limit.pricing.is_zero_cost_for(&facts)
-            {
+            if !is_requested || limit.pricing.is_zero_cost_for(&facts) {
+                continue;
+            }
+
+            let is_off = (part.limits.is_some() || limit.applies_to(&facts))
+                && limit.may_miss_totals(&facts, context);
+            let is_unusable = limit.may_miss_totals_if_unusable(context)
+                && limit.charge(&facts, context, &mut RequestCache::new(calendars)).is_err();
+            if is_off || is_unusable {
                 off.push(index);
             }
         }

@@ -175,7 +175,7 @@ impl Handle {
         }
 
         Ok(Explanation {
-            rule: self.rules.rule_for(&facts)?,
+            rule: self.rule_for(&facts, context)?,
             tier: facts.tier_name.map(lossy_text),
             account: facts.account.map(lossy_text),
             limits,
@@ -222,6 +222,9 @@ impl Handle {
     /// Returns the deny rules that affect the customer whom `request` partially describes, such as
     /// `user=ann`. The customer's requests may have any route and any other attributes.
     pub fn denying_rules(&self, request: &Request<'_>, context: &Context<'_>) -> DenyingRules {
+        if self.allows_all(context) {
+            return DenyingRules { denies_all: None, may_deny: Vec::new() };
+        }
         self.slots.with_attributes(request, |request| self.find_denying_rules(request, context))
     }
 

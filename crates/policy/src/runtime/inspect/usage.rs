@@ -366,7 +366,7 @@ impl Handle {
 
             let key = subject.key(limit);
             let active_override =
-                context.overrides.and_then(|all| all.find(limit.id, key, context.now));
+                context.overrides.and_then(|all| limit.override_for_key(all, key, context.now));
             let charge = match active_override.and_then(|found| found.mode).unwrap_or(limit.mode) {
                 Mode::Off => Err(UnknownCounter::from_reason("off")),
                 _ => limit.charge_for_subject(subject, &facts, context),

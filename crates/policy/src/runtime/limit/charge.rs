@@ -193,13 +193,17 @@ impl Limit {
 
         let mut effect = self.effect();
         let mut scale = self.capacity.scale.as_ref();
+        let mut allows = false;
         if let Some(overrides) = overrides
             && let Some(found) = self.find_override(overrides, key, facts, context.now)
         {
             quota = found.quota.unwrap_or(quota);
             scale = scale.filter(|_| found.quota.is_none());
+            allows = found.allows;
             match found.mode {
                 Some(Mode::Off) => return Ok(None),
+                // Only the last link must be in shadow mode, and `append_links` finds that link.
+                _ if allows && self.chain.is_in_chain() => effect = Effect::Enforce,
                 Some(Mode::Shadow) => effect = Effect::Shadow,
                 Some(Mode::Enforce) => effect = Effect::Enforce,
                 None => {}
@@ -210,6 +214,10 @@ impl Limit {
             quota = scale.apply(quota, facts).map_err(ChargeError::Value)?;
         }
 
+        if allows && matches!(quota, Quota::Blocked(_)) {
+            quota = self.unblocked_quota(facts, context).unwrap_or(quota);
+        }
+
         if let Quota::Calendar(quota) | Quota::Prepaid(quota) = &mut quota {
             self.move_to_window(quota, facts, context.calendar, cache)
                 .map_err(ChargeError::Value)?;
@@ -218,6 +226,45 @@ impl Limit {
         // A check costs nothing on a limit that reports charge.
         let cost = if self.charging.on == ChargeOn::Report { 0 } else { self.cost(facts)? };
         Ok(Some(Charge { key, quota, cost, limit: self.id, effect, on: self.charging.on }))
+    }
+
+    /// Returns the quota that counts a blocked request under an `allow` override. Returns `None` if
+    /// the request must reach another link instead.
+    #[cold]
+    fn unblocked_quota(&self, facts: &Facts<'_>, context: &Context<'_>) -> Option<Quota> {
+        if self.chain.is_fallback || self.falls_through(facts, context) {
+            return None;
+        }
+        if self.is_prepaid() {
+            let is_balance = |quota: &Quota| matches!(quota, Quota::Prepaid(_));
+            return self.capacity.quotas.all().iter().flatten().copied().find(is_balance);
+        }
+        Some(self.capacity.quota_context.unlimited(self.capacity.window_kind))
+    }
+
+    /// Returns whether a zero quota passes the request on to a fallback.
+    pub(in crate::runtime) fn falls_through(
+        &self,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+    ) -> bool {
+        self.chain.otherwise.is_some() && !self.has_block(facts, context)
+    }
+
+    /// Returns whether the request's zero quota is a `block`, as opposed to a plain 0.
+    pub(in crate::runtime) fn has_block(&self, facts: &Facts<'_>, context: &Context<'_>) -> bool {
+        match self.active_override(facts, context).filter(|found| found.quota.is_some()) {
+            Some(found) => found.blocks,
+            None => {
+                self.chain.is_blocked.as_ref().is_some_and(|all| all.find(facts) == Ok(Some(&true)))
+            }
+        }
+    }
+
+    /// Returns whether an `allow` override is active for the limit's API.
+    #[inline]
+    pub(in crate::runtime) fn allows_all(&self, context: &Context<'_>) -> bool {
+        context.overrides.is_some_and(|all| all.find_allow(self.id, context.now).is_some())
     }
 
     #[inline(always)]
@@ -317,7 +364,7 @@ impl Limit {
         let overrides = context.overrides?;
         match self.keys.key_for(facts) {
             Some(key) => self.find_override(overrides, key, facts, context.now),
-            None => overrides.find_for_all(self.id, context.now),
+            None => self.override_for_all_keys(overrides, context.now),
         }
     }
 
@@ -327,7 +374,8 @@ impl Limit {
     }
 
     pub fn mode_of_key(&self, key: Key, context: &Context<'_>) -> Mode {
-        let overridden = context.overrides.and_then(|all| all.find(self.id, key, context.now));
+        let overridden =
+            context.overrides.and_then(|all| self.override_for_key(all, key, context.now));
         overridden.and_then(|found| found.mode).unwrap_or(self.mode)
     }
 

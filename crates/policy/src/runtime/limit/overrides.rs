@@ -2,7 +2,7 @@
 //!
 //! The most specific active override wins: one for the exact key, then one for the narrowest
 //! network, then one for all keys. Among overrides for the same target the highest rank wins, and
-//! the next takes over when it expires.
+//! the next takes over when it expires. An `allow` override is kept apart, and modifies the winner.
 //!
 //! `compile/overrides.rs` builds these from what an operator sets. They are valid for only one
 //! compiled policy.
@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::key::Key;
+use tollkeeper_engine::kinds::UNLIMITED;
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::time::UtcTime;
 
@@ -34,7 +35,12 @@ pub struct Override {
     pub blocks: bool,
     /// Whether the override inherits the quota of the one below it if it sets none.
     pub is_stacked: bool,
+    /// Whether this is an `allow` override, or has its shadow mode from one.
+    pub allows: bool,
 }
+
+/// The quota word that stops all denials of an API.
+pub(crate) const ALLOW: &str = "allow";
 
 /// An override together with the counters that it applies to.
 pub(crate) struct OverrideTarget {
@@ -47,8 +53,18 @@ pub(crate) struct OverrideTarget {
 }
 
 impl Override {
+    pub(crate) fn allow(until: Option<UtcTime>) -> Self {
+        Self { mode: Some(Mode::Shadow), until, allows: true, ..Self::default() }
+    }
+
     fn is_active(&self, now: UtcTime) -> bool {
         self.until.is_none_or(|until| now < until)
+    }
+
+    /// Returns whether a limit whose mode in the policy is `mode` can deny under this override.
+    fn can_deny(&self, mode: Mode) -> bool {
+        self.mode.unwrap_or(mode) == Mode::Enforce
+            && self.quota.is_none_or(|quota| quota.limit() != UNLIMITED)
     }
 
     pub fn describe(&self, limit: &Limit) -> String {
@@ -61,7 +77,7 @@ impl Override {
             });
         }
         if let Some(mode) = self.mode {
-            description.push(mode.name().to_owned());
+            description.push(if self.allows { ALLOW } else { mode.name() }.to_owned());
         }
         if let Some(until) = self.until {
             description.push(format!("until {}", format_time(until)));
@@ -79,6 +95,8 @@ pub struct Overrides {
     all: Trie<RankedOverride>,
     /// Overrides for one key or network.
     keyed: Trie<RankedOverride>,
+    /// The `allow` overrides, each under its API and under every limit of that API.
+    allowed: Trie<RankedOverride>,
     /// The number of targets for each prefix length in use. A lookup hashes the key once for each.
     networks: BTreeMap<(LimitId, NetworkPart), u32>,
 }
@@ -105,6 +123,11 @@ fn entry_key(limit: LimitId, key: Option<Key>) -> u128 {
     u128::from(key.map_or(0, Key::short)) << COUNTER_SHIFT | u128::from(limit.0) << LIMIT_SHIFT
 }
 
+/// Returns an API's key in the trie of `allow` overrides, which differs from that of any limit.
+fn api_key(api_number: usize) -> u128 {
+    (api_number as u128 + 1) << COUNTER_SHIFT
+}
+
 fn network_bits(network: Option<NetworkPart>) -> u128 {
     let Some(NetworkPart { prefix, position }) = network else { return 0 };
     (u128::from(prefix.0) + 1) << PREFIX_SHIFT | u128::from(position) << POSITION_SHIFT
@@ -123,6 +146,30 @@ fn effective_override(ranked: Option<&[RankedOverride]>, now: UtcTime) -> Option
     })
 }
 
+/// Sets or removes the override at `rank` of one key. Returns the change in the number of keys.
+fn set_ranked(
+    entries: &mut Trie<RankedOverride>,
+    key: u128,
+    rank: u64,
+    value: Option<Override>,
+) -> i32 {
+    let before = entries.get(key).unwrap_or_default();
+    let mut ranked: Vec<RankedOverride> =
+        before.iter().filter(|other| other.rank != rank).copied().collect();
+    if let Some(value) = value {
+        let position = ranked.partition_point(|other| other.rank > rank);
+        ranked.insert(position, RankedOverride { rank, value });
+    }
+
+    let change = i32::from(!ranked.is_empty()) - i32::from(!before.is_empty());
+    if ranked.is_empty() {
+        entries.remove(key);
+    } else {
+        entries.insert(key, &ranked);
+    }
+    change
+}
+
 impl Limit {
     /// Returns the most specific active override for the request's counter `key`.
     #[inline]
@@ -134,12 +181,48 @@ impl Limit {
         now: UtcTime,
     ) -> Option<Override> {
         if overrides.networks.is_empty() {
-            return overrides.find(self.id, key, now);
+            return self.override_for_key(overrides, key, now);
         }
 
-        effective_override(overrides.keyed.get(entry_key(self.id, Some(key))), now)
+        let found = effective_override(overrides.keyed.get(entry_key(self.id, Some(key))), now)
             .or_else(|| self.find_network_override(overrides, facts, now))
-            .or_else(|| overrides.find_for_all(self.id, now))
+            .or_else(|| overrides.find_for_all(self.id, now));
+        self.apply_allow(found, overrides, now)
+    }
+
+    /// Returns the active override for `key`, or else for all keys. A key does not reveal its
+    /// network, so network overrides need [`Self::find_override`].
+    #[inline]
+    pub(crate) fn override_for_key(
+        &self,
+        overrides: &Overrides,
+        key: Key,
+        now: UtcTime,
+    ) -> Option<Override> {
+        self.apply_allow(overrides.find(self.id, key, now), overrides, now)
+    }
+
+    /// Returns the active override for the keys that have none of their own.
+    pub fn override_for_all_keys(&self, overrides: &Overrides, now: UtcTime) -> Option<Override> {
+        self.apply_allow(overrides.find_for_all(self.id, now), overrides, now)
+    }
+
+    /// Adds shadow mode to `found` if the limit would be enforced, and `allow` is active.
+    #[inline]
+    fn apply_allow(
+        &self,
+        found: Option<Override>,
+        overrides: &Overrides,
+        now: UtcTime,
+    ) -> Option<Override> {
+        let Some(Override { mode, until, .. }) = overrides.find_allow(self.id, now) else {
+            return found;
+        };
+        let specific = found.unwrap_or_default();
+        if specific.mode.unwrap_or(self.mode) != Mode::Enforce {
+            return found;
+        }
+        Some(Override { mode, until, allows: true, ..specific })
     }
 
     /// Returns the first time after `now` at which an override for the request's counter `key`
@@ -189,8 +272,7 @@ impl Overrides {
     /// An upper bound on the memory for one counter's override.
     pub(crate) const COUNTER_BYTES: u64 = Trie::<RankedOverride>::bytes_of(1);
 
-    /// Returns the active override for `key`, or else for all keys. A key does not reveal its
-    /// network, so network overrides need [`Limit::find_override`].
+    /// Returns the active override for `key`, or else for all keys. Ignores networks and `allow`.
     #[inline]
     pub(crate) fn find(&self, limit: LimitId, key: Key, now: UtcTime) -> Option<Override> {
         let key_override = effective_override(self.keyed.get(entry_key(limit, Some(key))), now);
@@ -201,8 +283,37 @@ impl Overrides {
         effective_override(self.all.get(entry_key(limit, None)), now)
     }
 
+    #[inline]
+    pub(crate) fn find_allow(&self, limit: LimitId, now: UtcTime) -> Option<Override> {
+        if self.allowed.is_empty() {
+            return None;
+        }
+        effective_override(self.allowed.get(entry_key(limit, None)), now)
+    }
+
+    pub(crate) fn allows_api(&self, api_number: usize, now: UtcTime) -> bool {
+        effective_override(self.allowed.get(api_key(api_number)), now).is_some()
+    }
+
+    /// Returns whether the API has an `allow` override, even an expired one.
+    pub fn has_allow(&self, api_number: usize) -> bool {
+        self.allowed.get(api_key(api_number)).is_some()
+    }
+
+    /// Returns whether an active override for a key or network lets one of `limits` deny. Scans all
+    /// such overrides.
+    pub(crate) fn can_deny_some_key(&self, limits: &[&Limit], now: UtcTime) -> bool {
+        let modes: BTreeMap<u16, Mode> =
+            limits.iter().map(|limit| (limit.id.0, limit.mode)).collect();
+        self.keyed.iter_from(0).any(|(key, ranked)| {
+            modes.get(&((key >> LIMIT_SHIFT) as u16)).is_some_and(|mode| {
+                effective_override(Some(ranked), now).is_some_and(|found| found.can_deny(*mode))
+            })
+        })
+    }
+
     pub fn is_empty(&self) -> bool {
-        self.all.is_empty() && self.keyed.is_empty()
+        self.all.is_empty() && self.keyed.is_empty() && self.allowed.is_empty()
     }
 
     /// Returns whether `limit` has any override, even an expired one.
@@ -213,34 +324,34 @@ impl Overrides {
 
     /// Returns an upper bound on the memory in use.
     pub(crate) fn bytes(&self) -> u64 {
-        self.all.bytes() + self.keyed.bytes()
+        self.all.bytes() + self.keyed.bytes() + self.allowed.bytes()
     }
 
     /// Sets the override of `target` at `rank`, or removes it if `value` is `None`.
     pub(crate) fn set(&mut self, target: &OverrideTarget, rank: u64, value: Option<Override>) {
-        let entries = if target.key.is_some() { &mut self.keyed } else { &mut self.all };
+        let entries = match target.key {
+            _ if target.value.allows => &mut self.allowed,
+            Some(_) => &mut self.keyed,
+            None => &mut self.all,
+        };
         let key = entry_key(target.limit, target.key) | network_bits(target.network);
+        let change = set_ranked(entries, key, rank, value);
+
         let limit = usize::from(target.limit.0);
-
-        let before = entries.get(key).unwrap_or_default();
-        let mut ranked: Vec<RankedOverride> =
-            before.iter().filter(|other| other.rank != rank).copied().collect();
-        if let Some(value) = value {
-            let position = ranked.partition_point(|other| other.rank > rank);
-            ranked.insert(position, RankedOverride { rank, value });
-        }
-
         self.counts.resize(self.counts.len().max(limit + 1), 0);
-        self.counts[limit] += u32::from(!ranked.is_empty());
-        self.counts[limit] -= u32::from(!before.is_empty());
+        self.counts[limit] = self.counts[limit].saturating_add_signed(change);
         if let Some(network) = target.network {
             let count = self.networks.entry((target.limit, network)).or_default();
-            *count = *count + u32::from(!ranked.is_empty()) - u32::from(!before.is_empty());
+            *count = count.saturating_add_signed(change);
             if *count == 0 {
                 self.networks.remove(&(target.limit, network));
             }
         }
+    }
 
-        if ranked.is_empty() { entries.remove(key) } else { entries.insert(key, &ranked) }
+    /// Sets an API's `allow` override at `rank`, or removes it if `value` is `None`. This covers
+    /// only the API's rules, because each limit is a target of its own.
+    pub(crate) fn set_allow(&mut self, api_number: usize, rank: u64, value: Option<Override>) {
+        set_ranked(&mut self.allowed, api_key(api_number), rank, value);
     }
 }

@@ -31,7 +31,7 @@ impl Rules {
     /// Fails if the client address is invalid and a deny rule might match, depending on the
     /// address.
     #[inline]
-    pub(crate) fn rule_for(&self, facts: &Facts<'_>) -> Result<Option<u16>, ResolveError> {
+    pub(crate) fn first_match(&self, facts: &Facts<'_>) -> Result<Option<u16>, ResolveError> {
         if let Some(slot) = self.address_slot
             && facts.value(slot).is_some_and(|value| address::parse(value).is_none())
         {
@@ -40,6 +40,15 @@ impl Rules {
 
         let first = self.scopes.iter().position(|scope| scope.includes(facts));
         Ok(first.map(|index| index as u16))
+    }
+
+    /// Returns the index of the first bypass rule that matches.
+    #[cold]
+    pub(crate) fn first_bypass(&self, facts: &Facts<'_>) -> Option<u16> {
+        let mut rules = self.iter().zip(&self.scopes);
+        let first = rules
+            .position(|(rule, scope)| rule.effect == RuleEffect::Bypass && scope.includes(facts));
+        first.map(|index| index as u16)
     }
 
     /// Evaluates the rules for a request whose address cannot be parsed. Fails closed: an invalid

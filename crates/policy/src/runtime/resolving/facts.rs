@@ -226,7 +226,8 @@ impl Handle {
     #[cold]
     fn can_deny(&self, context: &Context<'_>) -> bool {
         let facts = Facts::for_tier(None);
-        self.rules.iter().any(|rule| rule.effect == RuleEffect::Deny)
+        let has_deny_rule = self.rules.iter().any(|rule| rule.effect == RuleEffect::Deny);
+        (has_deny_rule && !self.allows_all(context))
             || self.limits.iter().any(|limit| limit.mode_for(&facts, context) == Mode::Enforce)
     }
 
@@ -332,10 +333,12 @@ impl Handle {
         };
         let partial = PartialRequest { handle: self, facts: &facts, unknown };
 
-        let rule_for_empty_value = self.rules.rule_for(&facts).ok()?.map(usize::from);
+        let rule_for_empty_value = self.rule_for(&facts, context).ok()?.map(usize::from);
         for (index, RuleScope { when, unless }) in self.rules.scopes.iter().enumerate() {
             let denies = self.rules[index].effect == RuleEffect::Deny;
             match partial.matches_unless(when.as_ref(), unless) {
+                Truth::Yes if !denies => return Some(Vec::new()),
+                _ if self.allows_all(context) => {}
                 Truth::Yes => return Some(Vec::new()),
                 // The empty value must neither evade a deny rule nor earn a bypass.
                 Truth::Maybe if denies || rule_for_empty_value == Some(index) => return None,
@@ -501,6 +504,10 @@ impl PartialRequest<'_> {
         context: &Context<'_>,
         is_ignored: &dyn Fn(&Limit) -> bool,
     ) -> Option<ValueConsumer> {
+        if self.handle.allows_all(context) {
+            return None;
+        }
+
         for RuleScope { when, unless } in &self.handle.rules.scopes {
             match self.matches_unless(when.as_ref(), unless) {
                 // This rule decides the request, so no limit is evaluated.

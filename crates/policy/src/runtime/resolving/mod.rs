@@ -10,6 +10,8 @@ pub(crate) mod facts;
 
 pub(super) mod partial_request;
 
+mod allow_override;
+
 mod zero_cost;
 
 mod block_end;

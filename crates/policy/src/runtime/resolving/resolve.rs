@@ -148,7 +148,7 @@ impl Handle {
         }
 
         if !self.rules.scopes.is_empty()
-            && let Some(rule) = self.rules.rule_for(&facts)?
+            && let Some(rule) = self.rule_for(&facts, context)?
         {
             resolved.rule = Some(rule);
             resolved.unmatched = false;
@@ -197,6 +197,8 @@ impl Handle {
                     let unusable =
                         handle_unusable_value(limit, index as u16, bad, &facts, context)?;
                     resolved.unusable_attribute = resolved.unusable_attribute.or(unusable);
+                    resolved.is_unbilled |=
+                        unusable.is_some() && limit.may_miss_totals_if_unusable(context);
                     continue;
                 }
                 Err(ChargeError::CostTooLarge(found)) => {
@@ -253,7 +255,7 @@ impl Handle {
             self.check_indeterminate(Some(named), &facts, context)?;
         }
 
-        let rule = self.rules.rule_for(&facts)?;
+        let rule = self.rule_for(&facts, context)?;
         let empty = Resolved::empty(charges_at, limits_at);
         let mut resolved = Resolved { unmatched: false, rule, tier: facts.tier, ..empty };
         if rule.is_some() {
@@ -281,6 +283,8 @@ impl Handle {
                 Err(error) => {
                     let unusable = handle_charge_error(limit, index, error, &facts, context)?;
                     resolved.unusable_attribute = resolved.unusable_attribute.or(unusable);
+                    resolved.is_unbilled |=
+                        unusable.is_some() && limit.may_miss_totals_if_unusable(context);
                 }
             }
         }
@@ -414,7 +418,7 @@ impl Handle {
             self.check_indeterminate_except(named, &facts, context, &is_skipped)?;
         }
 
-        let rule = self.rules.rule_for(&facts)?;
+        let rule = self.rule_for(&facts, context)?;
         let empty = Resolved::empty(charges.len(), limits.len());
         let mut resolved = Resolved { unmatched: false, rule, tier: facts.tier, ..empty };
         let mut skipped = Vec::new();
@@ -461,6 +465,8 @@ impl Handle {
                 Err(error) => {
                     let unusable = handle_charge_error(limit, index, error, &facts, context)?;
                     resolved.unusable_attribute = resolved.unusable_attribute.or(unusable);
+                    resolved.is_unbilled |=
+                        unusable.is_some() && limit.may_miss_totals_if_unusable(context);
                 }
             }
         }
@@ -599,7 +605,7 @@ impl Handle {
         let facts = self.facts(&part.request, context, &mut buffers);
         let facts = facts.unwrap_or_else(|_| self.subject_facts(&part.request, context));
 
-        let rule = self.rules.rule_for(&facts).ok().flatten();
+        let rule = self.rule_for(&facts, context).ok().flatten();
         if let Some(rule) = rule.and_then(|at| self.rules.get(usize::from(at))) {
             return vec![&rule.code];
         }

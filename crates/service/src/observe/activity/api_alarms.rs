@@ -11,9 +11,8 @@ use std::collections::BTreeMap;
 
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::kinds::UNLIMITED;
-use tollkeeper_engine::time::UtcTime;
 use tollkeeper_platform::metrics::cells::{Cells, OutcomeLabel};
-use tollkeeper_policy::{FindingKind, Handle, Limit, Mode, Override, Overrides};
+use tollkeeper_policy::{Context, FindingKind, Handle, Limit, Mode, Override};
 
 use crate::Service;
 
@@ -114,7 +113,7 @@ impl ApiAlarms {
         let dropping = service.observe.activity.dropped_costs.expire_and_list(now);
 
         for api in loaded.policy.handles().iter().filter(|handle| handle.class().is_none()) {
-            let off = switched_off(api, loaded.overrides().compiled(), service.now().utc);
+            let off = switched_off(api, &loaded.context(service.now()));
             let unmatched = self.unmatched(service.cells(), api, off.is_some(), now);
             let unreported = self.unreported(service, api, now);
             let dropped = dropped_costs(api, &dropping);
@@ -278,11 +277,20 @@ fn dropped_costs(api: &Handle, dropping: &[LimitId]) -> Vec<String> {
 }
 
 /// Returns a message if the policy lets `api` deny requests, but overrides for all keys prevent it.
-fn switched_off(api: &Handle, overrides: &Overrides, now: UtcTime) -> Option<String> {
+fn switched_off(api: &Handle, context: &Context<'_>) -> Option<String> {
+    let overrides = context.overrides?;
+    if api.allows_all(context) {
+        return Some(format!(
+            "an `allow` override has stopped all denials of `{}`: `tollkeeper override list` shows \
+             who set the override, and until when",
+            api.api()
+        ));
+    }
+
     // A request reaches a fallback limit only if the first limit of its chain would deny it.
     let limits = || api.limits().iter().filter(|limit| !limit.chain.is_fallback);
     let is_off = limits().any(|limit| can_deny(limit, None))
-        && !limits().any(|limit| can_deny(limit, overrides.find_for_all(limit.id, now)));
+        && !limits().any(|limit| can_deny(limit, overrides.find_for_all(limit.id, context.now)));
 
     is_off.then(|| {
         format!(

@@ -43,7 +43,13 @@ impl RowPlan<'_> {
         let counters = record.counter_count(policy)?;
 
         let id = record.id();
-        let warning = record.warning(policy, &others);
+        let mut warning = record.warning(policy, &others);
+        if self.mode == PlanMode::All
+            && let Some(note) =
+                record.precedence_warning(policy, self.loaded.overrides().compiled())
+        {
+            warning = Some(warning.map_or(note.clone(), |first| format!("{first}; {note}")));
+        }
         let author = record.author.clone();
         let is_lowest = record.layer == 0;
         if layer_selector == LayerSelector::All {

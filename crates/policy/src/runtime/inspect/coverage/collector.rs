@@ -155,7 +155,7 @@ impl PolicyCoverage {
     ) {
         let routed = handle.facts(&part.request, context, &mut scratch.route);
         let facts = &routed.unwrap_or_else(|_| handle.subject_facts(&part.request, context));
-        let rule = handle.rules.rule_for(facts).ok().flatten();
+        let rule = handle.rule_for(facts, context).ok().flatten();
         let bits = self.attribute_bits(handle);
         let present = self.record_values(handle, facts, &bits);
         let limited_when_absent = limited_when_absent(handle, facts, &bits);
