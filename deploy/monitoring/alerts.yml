@@ -183,7 +183,7 @@ groups:
         expr: max by (job, api) (tollkeeper_totals_fill_ratio) > 0.8
         labels: {severity: warning}
         annotations:
-          summary: The API {{ $labels.api }} is running out of capacity for the usage totals of new customers.
+          summary: The API {{ $labels.api }} is running out of capacity for the usage totals of new customers. Add memory, or shorten `keep` with `tollkeeper policy apply --delete-now`.
           runbook_url: docs/operating/runbook/memory.md#no-capacity-for-usage-totals
       - alert: TollkeeperRequestIdsGoEarly
         expr: min by (job) (tollkeeper_request_ids_lasted_seconds > 0)

@@ -2,6 +2,7 @@
 
 mod apply;
 mod diff;
+mod irreversible;
 mod loading;
 mod output;
 mod preview;
@@ -81,8 +82,8 @@ pub(super) enum PolicyCommand {
     /// Compare two policies and show what changes for callers
     ///
     /// Marks items as added (+), removed (-) or changed (~). For each limit, also shows whether
-    /// customers keep their usage or start with a full quota. Prints nothing if the policies differ
-    /// only in order or notation.
+    /// customers keep their usage or start with a full quota, and what a rollback would not undo.
+    /// Prints nothing if the policies differ only in order or notation.
     ///
     /// Each policy is a file, a directory, `running`, or a number or version from the history.
     /// A single argument is the new policy, and is compared with the running one.

@@ -22,6 +22,8 @@ mod cluster;
 
 mod policy;
 
+mod deletions;
+
 mod joining;
 
 mod changes;
@@ -223,6 +225,8 @@ impl Port for AdminPort {
         HttpRoute::change("/v1/test/advance", &for_tests::advance),
         HttpRoute::get("/v1/policy/history", &policy::history).requires(Permissions::ADMIN),
         HttpRoute::get("/v1/policy/traffic", &policy::traffic).requires(Permissions::ADMIN),
+        HttpRoute::change("/v1/policy/deletions", &deletions::deletions)
+            .with_body_bytes_max(POLICY_BODY_BYTES_MAX),
         HttpRoute::get("/v1/policy", &policy::policy).requires(Permissions::ADMIN),
         HttpRoute::change("/v1/policy", &policy::set_policy)
             .with_body_bytes_max(POLICY_BODY_BYTES_MAX),

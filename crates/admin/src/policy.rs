@@ -64,12 +64,13 @@ pub(super) async fn traffic(port: &AdminPort, _: HttpRequest) -> HttpResult {
 }
 
 pub(super) async fn set_policy(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let ApplyPolicyRequest { origin, files, who, replaces } = deserialize(&request)?;
+    let ApplyPolicyRequest { origin, files, who, replaces, delete_now } = deserialize(&request)?;
     let texts = files.into_iter().map(|file| (file.name, file.text)).collect();
     let author = author_text(&request.author(), who.as_deref().unwrap_or_default());
-    let metadata = PolicyMetadata { author, replaces };
+    let metadata = PolicyMetadata { author, replaces, delete_now };
     let submission = PolicySubmission { origin: origin.clone(), texts, metadata };
 
+    let origin = if delete_now { format!("{origin}, with --delete-now") } else { origin };
     let before = version_text(port.service.loaded().policy.version());
     let log = |after| request.audit(&port.service, "policy".to_owned(), before, after);
     let applied = port.service.policies().apply(submission)?.await;

@@ -26,7 +26,7 @@ use super::StartError;
 use super::config::Config;
 use super::policy_history;
 use super::policy_sources::PolicySources;
-use super::snapshotter::{save_new_series, series_ids};
+use super::snapshotter::{save_changed_series, series_retentions};
 
 const FILE_NAME: &str = "applied-policy";
 
@@ -184,7 +184,7 @@ impl AppliedPolicy {
         let origin = format!("{origin}, by `policy apply`");
         check_balances(service.state(), &policy).map_err(ReplaceError::from)?;
         let language = policy.language();
-        let series = series_ids(service.state());
+        let series = series_retentions(service.state());
         let prepared = service.policies().prepare(policy, service.policies().ids())?;
 
         if let Some(instance) = &self.instance {
@@ -212,8 +212,11 @@ impl AppliedPolicy {
         }
 
         local_files.are_replaced = true;
+        if metadata.delete_now {
+            service.policies().end_grace_periods(service.now());
+        }
         policy_history::record_active(self.data(), service, metadata);
-        save_new_series(service, &series);
+        save_changed_series(service, &series);
         Ok(version)
     }
 
@@ -234,7 +237,7 @@ impl AppliedPolicy {
             return Ok(());
         }
 
-        let series = series_ids(service.state());
+        let series = series_retentions(service.state());
         service.policies().reload(policy, origin, clock::wall_now())?;
         policy_history::record_active(self.data(), service, PolicyMetadata::default());
         let before =
@@ -243,7 +246,7 @@ impl AppliedPolicy {
             // A failure is harmless, because the next start sees that the local files have changed.
             let _ = self.save(None);
         }
-        save_new_series(service, &series);
+        save_changed_series(service, &series);
         Ok(())
     }
 

@@ -337,7 +337,15 @@ impl Host for ServiceHost {
     fn apply_change(&self, change: &[u8], now: Now) -> Result<ChangeResult, ChangeRefusal> {
         match decode_logged_change(change).map_err(undecodable_change)? {
             LoggedChange::Announcement(sources) => Ok(self.announce(sources)),
-            LoggedChange::Policy(sources, metadata) => self.apply_policy(sources, metadata, now),
+            LoggedChange::Policy(sources, metadata) => {
+                let delete_now = metadata.delete_now;
+                let applied = self.apply_policy(sources, metadata, now)?;
+                // Older releases ignore the flag, but beside them there are no grace periods.
+                if delete_now {
+                    self.service.policies().end_grace_periods(now);
+                }
+                Ok(applied)
+            }
             LoggedChange::Operator(mut change) => {
                 if let OperatorChange::Credits(orders) = &mut change {
                     orders.at = to_epoch_secs(now.calendar());

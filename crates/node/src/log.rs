@@ -195,6 +195,10 @@ fn log_policy(service: &Service, old: &Policy, new: &Policy) {
     for change in changes.iter().take(CHANGES_MAX) {
         let line: String = change.to_string().chars().take(CHANGE_CHARS_MAX).collect();
         logging::info!("{line}");
+        // An edit of a node's own policy files has no preview.
+        for effect in change.irreversible.iter().filter(|effect| effect.is_deletion()) {
+            logging::warn!("in `{}`, {effect}", change.place());
+        }
     }
 
     let from = service.policy_origin();

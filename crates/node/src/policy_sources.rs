@@ -9,6 +9,9 @@ use tollkeeper_engine::key::Seed;
 use tollkeeper_policy::{LoadErrors, Policy, Source};
 use tollkeeper_service::{LoadedPolicy, PolicyMetadata, PolicySubmission};
 
+/// A bit in the byte of flags that may end a policy change.
+const DELETE_NOW: u8 = 1;
+
 /// The source files of a policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PolicySources {
@@ -69,6 +72,7 @@ impl PolicySources {
         if *metadata != PolicyMetadata::default() {
             files.write_bytes(metadata.author.as_bytes());
             files.write_u64s(metadata.replaces.as_slice());
+            files.extend(metadata.delete_now.then_some(DELETE_NOW));
         }
         let change = PolicyChange { step, language, files: &files }.encode();
         let bytes = change.len() - (files.len() - source_bytes);
@@ -105,7 +109,10 @@ impl PolicySources {
 /// Decodes the bytes that follow the sources in a log entry. Older releases write none.
 pub(crate) fn read_metadata(mut bytes: &[u8]) -> PolicyMetadata {
     let Some(author) = read_text(&mut bytes) else { return PolicyMetadata::default() };
-    PolicyMetadata { author, replaces: bytes.read_u64() }
+    // The flags alone are too short to be mistaken for a sequence number.
+    let replaces = if bytes.len() >= size_of::<u64>() { bytes.read_u64() } else { None };
+    let flags = bytes.read_u8().unwrap_or(0);
+    PolicyMetadata { author, replaces, delete_now: flags & DELETE_NOW != 0 }
 }
 
 pub(crate) fn read_text(bytes: &mut &[u8]) -> Option<String> {

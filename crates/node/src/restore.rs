@@ -5,13 +5,10 @@
 //! name. Time advances by the downtime. Permit and session serial numbers skip ahead, so that an id
 //! issued after the snapshot never names something new.
 
-use std::collections::BTreeSet;
-
 use tollkeeper_cluster::saved_window_offset;
 use tollkeeper_disk::{ChangeRecord, DataDirectory, LimitName, RestoreFrom};
 use tollkeeper_engine::batch::{Command, CommandDetails, Operands, Outcome};
 use tollkeeper_engine::billing::BillingCommand;
-use tollkeeper_engine::billing::totals::SeriesId;
 use tollkeeper_engine::charge::{Amend, Charge, LimitId};
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::state::{State, StateContents};
@@ -21,7 +18,7 @@ use tollkeeper_policy::{LimitInfo, OperatorChange, OperatorRecords, Policy, SetC
 use tollkeeper_service::check_balances;
 
 use super::StartError;
-use super::snapshotter::series_ids;
+use super::snapshotter::{SeriesRetentions, series_retentions};
 
 /// How many serial numbers a restart skips, because permits and sessions created after the snapshot
 /// may have used them. No node uses this many between two snapshots, and the range suffices for a
@@ -50,7 +47,7 @@ pub(super) struct RestoreOutcome {
     pub(super) counter_changes: Vec<ChangeRecord>,
     pub(super) records: OperatorRecords,
     /// The series of totals that the snapshot contains.
-    pub(super) series: BTreeSet<SeriesId>,
+    pub(super) series: SeriesRetentions,
     snapshot_time: Now,
 }
 
@@ -79,7 +76,7 @@ pub(super) fn restore(
     }
 
     state.restore(contents);
-    restore_outcome.series = series_ids(state);
+    restore_outcome.series = series_retentions(state);
     state.observe_time(restore_outcome.snapshot_time);
     if source == RestoreFrom::Previous {
         state.apply_billing(BillingCommand::RecordRestore(wall));

@@ -3,7 +3,7 @@
 //! A periodic snapshot is skipped if the last attempt succeeded, its file is intact, and only
 //! probes have been served since. When a limit starts to keep usage totals, a snapshot is written
 //! immediately. Otherwise a crash could lose the limit's whole series, and there would be nowhere
-//! to record the gap.
+//! to record the gap. The same happens when `keep` changes, so that a crash moves no deadline.
 //!
 //! The thread works in short steps, and sleeps after each for about as long as the step took (see
 //! [`pacer`]). On a busy machine, a worker therefore never waits for the CPU longer than one step.
@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tollkeeper_cluster::{SnapshotPoint, capture};
 use tollkeeper_disk::{DataDirectory, SNAPSHOTS_RETAINED, pacer};
-use tollkeeper_engine::billing::totals::SeriesId;
+use tollkeeper_engine::billing::totals::{GracePeriods, SeriesId};
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::Now;
 use tollkeeper_platform::clock::{self, SystemClock};
@@ -31,6 +31,9 @@ use tollkeeper_service::{
 use super::host::ServiceHost;
 
 type Reply = oneshot::Sender<Result<TakenSnapshot, SnapshotFailure>>;
+
+/// Each series of totals, with its `keep` and its grace periods.
+pub(super) type SeriesRetentions = BTreeSet<(SeriesId, u32, GracePeriods)>;
 
 enum SnapshotRequest {
     /// Writes a snapshot now, and replies with it.
@@ -46,8 +49,8 @@ pub(super) struct Snapshotter {
 
 impl Snapshotter {
     /// Starts the thread, and lets frontends request snapshots. First writes a snapshot if the
-    /// state has a series of totals that is not in `saved_series`, the series of the latest
-    /// snapshot.
+    /// state has a series of totals that is new or changed since `saved_series`, the series of the
+    /// latest snapshot.
     ///
     /// # Errors
     ///
@@ -56,7 +59,7 @@ impl Snapshotter {
         data_directory: DataDirectory,
         service: &Arc<Service>,
         interval: Duration,
-        saved_series: &BTreeSet<SeriesId>,
+        saved_series: &SeriesRetentions,
     ) -> std::io::Result<Self> {
         let (commands, received) = mpsc::channel();
         let sender = commands.clone();
@@ -74,7 +77,7 @@ impl Snapshotter {
             saved_activity: activity(service),
             last_changes: VecDeque::new(),
         };
-        if !series_ids(service.state()).is_subset(saved_series) {
+        if !series_retentions(service.state()).is_subset(saved_series) {
             // A failure is logged, and retried after the interval.
             let _ = writer.save(&mut std::thread::yield_now);
         }
@@ -96,14 +99,18 @@ impl Snapshotter {
     }
 }
 
-pub(super) fn series_ids(state: &State) -> BTreeSet<SeriesId> {
-    state.totals().lock_head().series.keys().copied().collect()
+pub(super) fn series_retentions(state: &State) -> SeriesRetentions {
+    let head = state.totals().lock_head();
+    head.series
+        .iter()
+        .map(|(id, series)| (*id, series.keep, series.grace_periods.clone()))
+        .collect()
 }
 
 /// Requests a snapshot and blocks until it is written, if the state has a series of totals that is
-/// not in `before`.
-pub(super) fn save_new_series(service: &Service, before: &BTreeSet<SeriesId>) {
-    if !series_ids(service.state()).is_subset(before)
+/// new or changed since `before`.
+pub(super) fn save_changed_series(service: &Service, before: &SeriesRetentions) {
+    if !series_retentions(service.state()).is_subset(before)
         && let Some(snapshot) = service.snapshots().request()
     {
         // A failure is logged, and retried after the interval.

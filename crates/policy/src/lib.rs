@@ -73,7 +73,9 @@ pub use datetime::{format_time, parse_time};
 pub use describe::attribute_changes::{
     RenamedAttribute, RequiredAttribute, newly_required_attributes, renamed_attributes,
 };
-pub use describe::diff::{Change, ChangeKind, CounterEffect, diff, render_changes};
+pub use describe::diff::{
+    Change, ChangeKind, CounterEffect, IrreversibleEffect, diff, render_changes,
+};
 pub use describe::example_requests::{ExampleCustomer, ExampleRequest};
 #[cfg(any(test, feature = "testing"))]
 pub use examples::EXAMPLES;

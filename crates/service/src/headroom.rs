@@ -246,7 +246,9 @@ impl Capacity<'_> {
                 alarm +=
                     "; `when_unavailable = \"deny\"` denies customers whose total cannot be stored";
             }
-            alarms.push(alarm + ": check for a flood of unique keys, or raise `--max-memory`");
+            alarm += ": check for a flood of unique keys, or raise `--max-memory`, or shorten \
+                      `keep` with `tollkeeper policy apply --delete-now`";
+            alarms.push(alarm);
         }
         alarms
     }

@@ -29,13 +29,15 @@ pub struct PolicySubmission {
     pub metadata: PolicyMetadata,
 }
 
-/// The author and the precondition of a policy change.
+/// The author, the precondition and the options of a policy change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PolicyMetadata {
     /// Empty if the node loaded the policy from its own files.
     pub author: String,
     /// The sequence number that the active policy must have.
     pub replaces: Option<u64>,
+    /// Whether the change ends the grace period of each shorter `keep`.
+    pub delete_now: bool,
 }
 
 /// One entry of the history. The field names are part of the data format.
@@ -174,7 +176,7 @@ mod tests {
     #[test]
     fn a_change_must_name_the_last_sequence_number_even_if_the_text_is_the_same() {
         let history = history(["a", "b", "a"].map(String::from));
-        let check = |replaces| history.check(&PolicyMetadata { author: String::new(), replaces });
+        let check = |replaces| history.check(&PolicyMetadata { replaces, ..Default::default() });
         assert_eq!([None, Some(3)].map(check), [Ok(()); 2]);
         assert_eq!(check(Some(1)), Err(PolicyConflict { active: 3, expected: 1 }));
     }

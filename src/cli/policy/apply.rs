@@ -23,6 +23,7 @@ use crate::cli::http::{AdminClient, AdminError, AdminResult};
 use crate::cli::{CommandResult, fail, parse_duration_arg, succeed, warn};
 use crate::policy::{Policy, version_text};
 
+use super::irreversible::Deletions;
 use super::loading::{DUMMY_SEED, load_with_files};
 use super::output::{print_warning, print_warnings};
 use super::preview::Preview;
@@ -63,6 +64,10 @@ pub(in crate::cli) struct Apply {
     /// more than 5 percentage points
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_arg)]
     watch: Option<Duration>,
+    /// Delete the usage totals that are older than `keep` now, instead of seven days after `keep`
+    /// was shortened. Also works with the running policy
+    #[arg(long, conflicts_with = "watch")]
+    delete_now: bool,
     #[command(flatten)]
     client: PolicyClient,
 }
@@ -125,7 +130,14 @@ impl Apply {
         let client = &self.client;
         let running = RunningPolicy::read(&client.node)?;
         let old = running.compile();
-        let preview = old.as_ref().map(|old| Preview::new(old, policy));
+        let preview = old
+            .as_ref()
+            .map(|old| Preview::new(old, policy).with_deletions(&client.node, self.delete_now));
+        // An older server rejects the field, and deletes at once anyway.
+        let delete_now = self.delete_now
+            && !preview
+                .as_ref()
+                .is_some_and(|preview| matches!(preview.deletions, Deletions::OldServer));
         let mut fields = preview.as_ref().map(|preview| client.show(preview)).unwrap_or_default();
         if let Some(preview) = preview.as_ref().filter(|_| self.strict && !self.confirm_rename) {
             check_renames(preview, &client.node)?;
@@ -137,7 +149,8 @@ impl Apply {
         }
 
         let submit = |replaces: Option<u64>| {
-            client.submit(&client.request(self.path.display().to_string(), files, replaces))
+            let request = client.request(self.path.display().to_string(), files, replaces);
+            client.submit(&ApplyPolicyRequest { delete_now, ..request })
         };
         let mut answer = submit(running.sequence);
         // At the end of an upgrade, a follower can offer the history before the leader starts it.
@@ -267,7 +280,9 @@ impl Rollback {
         client
             .print_progress(&format!("rolling back to {}; {COUNTERS_NOTICE}", entry_text(target)));
         let old = RunningPolicy::from_history(&history, node)?.compile();
-        let fields = old.map(|old| client.show(&Preview::new(&old, &policy))).unwrap_or_default();
+        let preview =
+            old.as_ref().map(|old| Preview::new(old, &policy).with_deletions(node, false));
+        let fields = preview.map(|preview| client.show(&preview)).unwrap_or_default();
 
         let request = client.rollback_request(target.sequence, &files, running.sequence);
         let (applied, json) = client.submit(&request).map_err(|error| match error {
@@ -324,7 +339,7 @@ impl PolicyClient {
         // A server without a history may not know the field.
         let who = self.who.to_string_lossy().into_owned();
         let who = Some(who).filter(|who| replaces.is_some() && !who.is_empty());
-        ApplyPolicyRequest { origin, files: files.to_vec(), who, replaces }
+        ApplyPolicyRequest { origin, files: files.to_vec(), who, replaces, delete_now: false }
     }
 
     fn rollback_request(
@@ -381,6 +396,7 @@ impl PolicyClient {
         if self.node.json {
             fields.insert("changes".to_owned(), preview.changes_as_json().into());
             fields.insert("required_attributes".to_owned(), preview.required_as_json().into());
+            fields.insert("deletions".to_owned(), preview.deletions.as_json());
         } else {
             succeed(&preview.text());
         }

@@ -24,7 +24,11 @@ pub(super) fn run(first: &Path, second: Option<&Path>, node: &AdminClient) -> Ex
         [Err(code), _] | [_, Err(code)] => return code,
     };
 
-    let preview = Preview::new(&old, &new);
+    let mut preview = Preview::new(&old, &new);
+    if second.is_none() || as_selector(first) == Some(RUNNING) {
+        preview = preview.with_deletions(node, false);
+        preview.deletions.retain_changed(&preview.changes);
+    }
     let warnings = new.warnings().iter();
     warnings
         .filter(|warning| warning.code == ErrorCode::UnknownAttribute)
@@ -33,7 +37,7 @@ pub(super) fn run(first: &Path, second: Option<&Path>, node: &AdminClient) -> Ex
     print(&if node.json {
         preview.changes_as_json().iter().map(|change| format!("{change}\n")).collect()
     } else {
-        policy::render_changes(&preview.changes)
+        policy::render_changes(&preview.changes) + &preview.deletions.text(&preview.changes)
     });
     ExitCode::SUCCESS
 }

@@ -3,11 +3,13 @@
 use serde_json::{Value, json};
 
 use crate::admin::bodies::PolicyTrafficReport;
+use crate::cli::http::AdminClient;
 use crate::cli::legacy::with_diff_fields;
 use crate::policy::{
     self, Change, ChangeKind, CounterEffect, Policy, RenamedAttribute, RequiredAttribute,
 };
 
+use super::irreversible::Deletions;
 use super::output::print_warning;
 
 /// The differences between two policies.
@@ -17,6 +19,7 @@ pub(super) struct Preview<'p> {
     pub(super) changes: Vec<Change>,
     required: Vec<RequiredAttribute>,
     pub(super) renamed: Vec<RenamedAttribute>,
+    pub(super) deletions: Deletions,
 }
 
 impl<'p> Preview<'p> {
@@ -27,10 +30,17 @@ impl<'p> Preview<'p> {
             changes: policy::diff(old, new),
             required: policy::newly_required_attributes(old, new),
             renamed: policy::renamed_attributes(old, new),
+            deletions: Deletions::Unknown,
         }
     }
 
-    /// Returns the changes, followed by a line for each newly required attribute.
+    /// Adds the usage totals that the change deletes on `node`, which runs the old policy.
+    pub(super) fn with_deletions(self, node: &AdminClient, delete_now: bool) -> Self {
+        Self { deletions: Deletions::read(node, [self.old, self.new], delete_now), ..self }
+    }
+
+    /// Returns the changes, followed by a line for each newly required attribute, and for each
+    /// effect that a rollback does not undo.
     pub(super) fn text(&self) -> String {
         let mut text = policy::render_changes(&self.changes);
         if self.changes.is_empty() {
@@ -44,11 +54,15 @@ impl<'p> Preview<'p> {
             };
             text += &format!("newly required: callers of `{api}` must send `{name}`{or}{scope}\n");
         }
-        text
+        text + &self.deletions.text(&self.changes)
     }
 
     pub(super) fn changes_as_json(&self) -> Vec<Value> {
-        let as_json = |change| with_diff_fields(change_as_json(change), change, self.old, self.new);
+        let as_json = |change| {
+            let mut json = with_diff_fields(change_as_json(change), change, self.old, self.new);
+            json["irreversible"] = self.deletions.effects_as_json(change);
+            json
+        };
         self.changes.iter().map(as_json).collect()
     }
 
@@ -114,7 +128,7 @@ fn rename_text(renamed: &RenamedAttribute) -> String {
 }
 
 fn change_as_json(change: &Change) -> Value {
-    let Change { api, section, name, kind, details, counters } = change;
+    let Change { api, section, name, kind, details, counters, .. } = change;
     let kind = match kind {
         ChangeKind::Added => "added",
         ChangeKind::Removed => "removed",

@@ -16,7 +16,7 @@ use super::loading::{PolicyError, compile, load};
 pub(super) const RUNNING: &str = "running";
 
 /// How a server's error message starts if the server does not have a route.
-const UNKNOWN_PATH: &str = "there is no path";
+pub(super) const UNKNOWN_PATH: &str = "there is no path";
 
 /// How the error message starts if a server accepts policies, but is too old to return them.
 const WRONG_METHOD: &str = "the method of";

@@ -315,6 +315,7 @@ fn the_page_describes_the_routes_of_a_cluster() {
         "/v1/cluster/snapshot",
         "/v1/cluster/clock",
         "/v1/cluster/hash",
+        "/v1/policy/deletions",
         "/v1/policy",
         "/v1/cluster/resume-priorities",
         "/v1/cluster/transfer",

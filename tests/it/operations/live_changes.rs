@@ -79,8 +79,8 @@ fn a_reload_under_load_keeps_the_counters_that_policy_diff_names() {
         "~ limit size     bucket 10/day → 10/day burst 8 · usage is kept\n",
         "~ limit plan     calendar 20/month → 30/month for pro · usage is kept\n",
         "~ class orders   + POST /carts · used by limit class · usage is kept\n",
-        "+ limit renamed  bucket 10/day · per user · on /name · every key starts with a full \
-         quota\n",
+        "+ limit renamed  bucket 10/day · per user · on /name · a key starts with a full quota,",
+        "irreversible: in `shop.name`, a rollback brings back the old counters without the usage",
         "- limit name     bucket 10/day · per user · on /name · its counters are no longer used\n",
     ] {
         assert!(diff.stdout.contains(line), "{line:?} is not in {}", diff.stdout);

@@ -5,4 +5,6 @@ mod coverage;
 mod error_messages;
 mod history;
 mod large_policy;
+mod rollback;
+mod shorter_keep;
 mod text_handling;

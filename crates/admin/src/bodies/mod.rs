@@ -19,6 +19,8 @@ mod cluster;
 
 mod policy;
 
+mod deletions;
+
 mod explain;
 
 mod history;
@@ -40,6 +42,7 @@ pub use credits::{
     BalancesDeleted, CreditBreakdown, CreditList, CreditReceipt, CreditRow, CreditStatement,
     EarlyRefund, GrantReport, VoidedId,
 };
+pub use deletions::{Deletion, DeletionList, DeletionsQuery};
 pub use explain::{ExplainReport, LimitState, UsageReport};
 pub use history::{
     DenialList, DenialRow, EraseResponse, GapRow, HistoryQuery, LimitGap, MissingNode, TotalList,

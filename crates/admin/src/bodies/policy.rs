@@ -38,6 +38,9 @@ pub struct ApplyPolicyRequest {
     /// The sequence number that the active policy must have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<u64>,
+    /// Whether each shorter `keep` deletes totals at once, instead of after its grace period.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub delete_now: bool,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -246,7 +246,8 @@ fn render_diff(old: &Policy, new: Source<'_>) -> Markup {
                 }
                 " " strong { (change.api) ": " (change.section) " " (change.name) }
                 @for detail in &change.details { p { (detail) } }
-                @if let Some(counters) = &change.counters { p .muted { (counters) } }
+                @if let Some(counters) = change.counters_text() { p .muted { (counters) } }
+                @for effect in &change.irreversible { p { "Irreversible: " (effect) } }
             }
         }
     }

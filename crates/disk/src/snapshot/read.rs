@@ -259,10 +259,12 @@ impl VerifiedSnapshot {
     /// Loads the usage totals. Order matters: the head replaces all totals, and the gap records
     /// extend what is already loaded.
     fn load_totals(&self, totals: &mut SavedTotals) -> Result<(), Damage> {
+        let mut heads = Vec::new();
         self.read_each(SectionKind::RetainedLimits, BadRecord::RetainedLimits, |reader| {
-            *totals = SavedTotals::decode_head(reader)?;
+            heads.push(SavedTotals::decode_head(reader)?);
             Some(())
         })?;
+        *totals = SavedTotals::from_heads(heads);
         self.read_each(SectionKind::Customers, BadRecord::Customers, |reader| {
             let (key, customer) = Customer::decode(reader)?;
             totals.insert(key, customer);

@@ -294,6 +294,12 @@ impl SectionWriter {
             return Ok(Format::Three);
         }
 
+        self.put_each(
+            SectionKind::RetainedLimits,
+            totals.grace_periods(),
+            pace,
+            |out, (id, period)| period.encode(id, out),
+        )?;
         self.put_each(SectionKind::RetainedLimits, [&totals], pace, |out, totals| {
             totals.encode_head(out)
         })?;

@@ -26,6 +26,7 @@ use crate::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
 
 mod directions;
 mod removals;
+mod retention;
 mod write_offs;
 
 const DAY: u32 = 86_400;

@@ -148,6 +148,7 @@ impl PendingEvents {
             TotalsEvent::Disconnected(..)
             | TotalsEvent::SyncState(..)
             | TotalsEvent::LastResponse(..)
+            | TotalsEvent::EndGracePeriods
             | TotalsEvent::Died(..) => {}
             TotalsEvent::Name { .. } | TotalsEvent::Erase(_) | TotalsEvent::Account => {}
         }

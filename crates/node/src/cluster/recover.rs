@@ -339,6 +339,11 @@ fn prepare(
     if has_history && *restore_target != RestoreTarget::Standalone {
         snapshot.cluster = snapshot.cluster.with_min_format(Format::Eight);
     }
+    // The same holds for grace periods.
+    let has_grace_periods = snapshot.state.saved.totals.grace_periods().next().is_some();
+    if has_grace_periods && *restore_target != RestoreTarget::Standalone {
+        snapshot.cluster = snapshot.cluster.with_min_format(Format::Nine);
+    }
     let saved = &mut snapshot.state.saved;
     saved.next_permit = unused_serial(saved.next_permit, wall_now);
     saved.sessions_opened = unused_serial(saved.sessions_opened, wall_now);

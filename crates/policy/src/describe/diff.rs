@@ -1,6 +1,7 @@
 //! Compares two policies, and reports what replacing one with the other does to existing counters.
 
 mod balances;
+mod irreversible;
 mod settings;
 
 use core::fmt;
@@ -16,10 +17,16 @@ use crate::runtime::key::KeyPart;
 use crate::runtime::limit::Limit;
 use crate::text::attribute::Origin;
 
+use self::irreversible::ChangedEntry;
 use self::settings::{PHRASE_CHARS_MAX, difference, excerpt};
 use super::entry::{PageEntry, PageSection, classes_in};
 use super::page::Page;
 use super::show::{describe_setting, format_columns, short_classes};
+
+pub use self::irreversible::IrreversibleEffect;
+
+/// Counters outlive a reset, and apply again if a later policy restores their limit.
+const UNLESS_RESTORED: &str = "unless an earlier policy left its counter";
 
 /// A limit, rule, class, header or other part of an API that differs between two policies.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,6 +41,10 @@ pub struct Change {
     pub details: Vec<String>,
     /// `None` if the change involves no counters.
     pub counters: Option<CounterEffect>,
+    /// The effects that a rollback does not undo.
+    pub irreversible: Vec<IrreversibleEffect>,
+    /// The names of the settings that differ, if both policies have the entry.
+    settings: Vec<&'static str>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,15 +70,23 @@ impl fmt::Display for CounterEffect {
         match self {
             Self::Kept => f.write_str("usage is kept"),
             Self::Reset(Kind::Concurrent) => {
-                f.write_str("starts at 0: requests in flight are not counted")
+                write!(
+                    f,
+                    "requests in flight are not counted: a key starts at 0, {UNLESS_RESTORED}"
+                )
             }
-            Self::Reset(Kind::Level) => f.write_str("starts at 0: current usage is not counted"),
+            Self::Reset(Kind::Level) => {
+                write!(f, "current usage is not counted: a key starts at 0, {UNLESS_RESTORED}")
+            }
             Self::Reset(Kind::Prepaid) => f.write_str("every balance starts empty"),
-            Self::Reset(_) => f.write_str("every key starts with a full quota"),
+            Self::Reset(_) => write!(f, "a key starts with a full quota, {UNLESS_RESTORED}"),
             Self::PartlyReset(windows) if windows.is_empty() => f.write_str("other usage is kept"),
             Self::PartlyReset(windows) => {
                 let windows = windows.join(", ");
-                write!(f, "usage is kept, but every key starts with a full quota for {windows}")
+                write!(
+                    f,
+                    "usage is kept, but for {windows} a key starts with a full quota, {UNLESS_RESTORED}"
+                )
             }
             Self::Removed => f.write_str("its counters are no longer used"),
         }
@@ -75,6 +94,22 @@ impl fmt::Display for CounterEffect {
 }
 
 impl Change {
+    /// Returns `API.LIMIT` for a limit, and otherwise the API.
+    pub fn place(&self) -> String {
+        let is_limit = self.section == PageSection::Limit.name();
+        if is_limit { format!("{}.{}", self.api, self.name) } else { self.api.clone() }
+    }
+
+    /// Describes the effect on counters.
+    pub fn counters_text(&self) -> Option<String> {
+        let deletes_totals = self.irreversible.iter().any(|effect| effect.is_deletion());
+        Some(match self.counters.as_ref()? {
+            // "Usage" would seem to include the usage totals.
+            CounterEffect::Kept if deletes_totals => "counters are kept".to_owned(),
+            counters => counters.to_string(),
+        })
+    }
+
     fn title(&self) -> String {
         let Self { section, name, kind, .. } = self;
         let sign = match kind {
@@ -86,8 +121,7 @@ impl Change {
     }
 
     fn text(&self) -> String {
-        let counters = self.counters.iter().map(ToString::to_string);
-        self.details.iter().cloned().chain(counters).collect::<Vec<_>>().join(" · ")
+        self.details.iter().cloned().chain(self.counters_text()).collect::<Vec<_>>().join(" · ")
     }
 }
 
@@ -124,6 +158,11 @@ pub fn diff(old: &Policy, new: &Policy) -> Vec<Change> {
     }
 
     balances::annotate(old, new, &mut changes);
+    for change in &mut changes {
+        let moves_keys = change.counters == Some(CounterEffect::PartlyReset(Vec::new()));
+        let entry = ChangedEntry::new([old, new], &change.api, &change.name, &change.settings);
+        change.irreversible = entry.effects(change.section, moves_keys);
+    }
     changes
 }
 
@@ -186,6 +225,8 @@ fn compare(
             kind: ChangeKind::Changed,
             details: vec!["evaluated in a different order".to_owned()],
             counters: None,
+            irreversible: Vec::new(),
+            settings: Vec::new(),
         });
     }
 
@@ -209,8 +250,9 @@ fn compare_entry(
     before: &PageEntry<'_>,
     entry: &PageEntry<'_>,
 ) -> Option<Change> {
-    let settings = before.settings.iter().zip(&entry.settings);
-    let mut details: Vec<String> = settings.filter_map(|(old, new)| difference(old, new)).collect();
+    let pairs = before.settings.iter().zip(&entry.settings);
+    let (settings, mut details): (Vec<_>, Vec<_>) =
+        pairs.filter_map(|(old, new)| Some((new.name, difference(old, new)?))).unzip();
     let mut counter_effect = counter_effect(&before.windows, &entry.windows);
 
     if let Some((old_handle, new_handle)) = handles
@@ -231,8 +273,10 @@ fn compare_entry(
     }
     details.extend(moved_totals_warning(&before.windows, &entry.windows));
 
-    (!details.is_empty())
-        .then(|| new_change(api, entry, ChangeKind::Changed, details, counter_effect))
+    (!details.is_empty()).then(|| Change {
+        settings,
+        ..new_change(api, entry, ChangeKind::Changed, details, counter_effect)
+    })
 }
 
 /// Adds to each changed class the limits and rules that refer to it. `class_changes` holds indexes
@@ -258,7 +302,17 @@ fn new_change(
 ) -> Change {
     let api = api.to_owned();
     let section = entry.section.name();
-    Change { api, section, name: entry.name.clone(), kind, details, counters }
+    let (irreversible, settings) = (Vec::new(), Vec::new());
+    Change {
+        api,
+        section,
+        name: entry.name.clone(),
+        kind,
+        details,
+        counters,
+        irreversible,
+        settings,
+    }
 }
 
 fn describe_settings(entry: &PageEntry<'_>, classes: &HashMap<&str, String>) -> Vec<String> {
@@ -412,30 +466,32 @@ mod tests {
             (
                 "per = ['u'], fixed = '60/min'",
                 "per = ['u', 'v'], fixed = '60/min'",
-                "a: ~ limit l: per u → u, v · every key starts with a full quota",
+                "a: ~ limit l: per u → u, v · a key starts with a full quota, unless an earlier \
+                 policy left its counter",
             ),
             (
                 "fixed = '60/min'",
                 "per = ['u'], sliding = '60/min'",
                 "a: ~ limit l: fixed 60/min → sliding 60/min · all callers together → per u · \
-                 every key starts with a full quota",
+                 a key starts with a full quota, unless an earlier policy left its counter",
             ),
             (
                 "fixed = '5/min'",
                 "fixed = '5/min, 9/day'",
-                "a: ~ limit l: fixed 5/min → 5/min, 9/day · usage is kept, but every key starts \
-                 with a full quota for day",
+                "a: ~ limit l: fixed 5/min → 5/min, 9/day · usage is kept, but for day a key starts \
+                 with a full quota, unless an earlier policy left its counter",
             ),
             (
                 "calendar = '5/month'",
                 "calendar = '5/month', tz = 'Asia/Tokyo'",
-                "a: ~ limit l: tz UTC → Asia/Tokyo · every key starts with a full quota",
+                "a: ~ limit l: tz UTC → Asia/Tokyo · a key starts with a full quota, unless an \
+                 earlier policy left its counter",
             ),
             (
                 "concurrent = 5, lease = '1min'",
                 "concurrent = 5, lease = '60 sec', per = ['u']",
-                "a: ~ limit l: all callers together → per u · starts at 0: requests in flight are \
-                 not counted",
+                "a: ~ limit l: all callers together → per u · requests in flight are not counted: \
+                 a key starts at 0, unless an earlier policy left its counter",
             ),
             (
                 "sliding = '90/min', cost = 5",
@@ -456,7 +512,8 @@ mod tests {
             (
                 "mode = 'off', fixed = '1/s'",
                 "fixed = '1/s'",
-                "a: ~ limit l: mode off → enforce · every key starts with a full quota",
+                "a: ~ limit l: mode off → enforce · a key starts with a full quota, unless an \
+                 earlier policy left its counter",
             ),
             (
                 "fixed = '1/s'",

@@ -39,8 +39,8 @@ impl TestControls<'_> {
         }
 
         let now = self.core.clock.advance(span);
-        // Without this, a peek directly after a jump of several years would be refused.
-        self.core.state.table().advance_to(now);
+        // The next request must see the new time in the table and in the totals.
+        self.core.state.expire(&mut self.core.clock.decision_clock());
         Ok(now.utc)
     }
 

@@ -13,7 +13,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tollkeeper_engine::time::UtcTime;
+use tollkeeper_engine::billing::BillingCommand;
+use tollkeeper_engine::billing::totals::TotalsEvent;
+use tollkeeper_engine::growth_budget::GrowthBudget;
+use tollkeeper_engine::time::{Now, UtcTime};
 use tollkeeper_platform::metrics::cells::Cells;
 use tollkeeper_policy::{
     IdAllocationError, IdRegistry, Identities, OperatorRecords, OverrideIndex, OverrideRecords,
@@ -243,6 +246,12 @@ impl Policies<'_> {
         drop_in_background(before);
         self.audit.policy_replaced.notify_one();
         Ok(())
+    }
+
+    /// Makes each shorter `keep` take effect on this node, without waiting for its grace period.
+    pub fn end_grace_periods(self, now: Now) {
+        let event = BillingCommand::Event(TotalsEvent::EndGracePeriods, now, GrowthBudget::NONE);
+        self.core.state.apply_billing(event);
     }
 
     /// Returns a copy of the current id registry.

@@ -17,6 +17,7 @@ use crate::time::Timestamp;
 use super::customer::{Customer, Total, TotalMetadata, UnitOrigins};
 use super::event::{GapScope, TotalsEvent};
 use super::gap::{Gap, GapCause, Gaps, Span};
+use super::grace_period::GracePeriod;
 use super::legacy::MARKS_MAX;
 use super::series::{Series, SeriesExtensions, SeriesId};
 use super::sync_state::{LastResponse, MemberContact, MemberSyncState, ServingState};
@@ -33,6 +34,7 @@ const TAG_DISCONNECTED: u8 = 6;
 const TAG_SYNC_STATE: u8 = 7;
 const TAG_LAST_RESPONSE: u8 = 8;
 const TAG_DIED: u8 = 9;
+const TAG_END_GRACE_PERIODS: u8 = 10;
 
 /// The bit in a serving state's byte that says that a [`MemberContact`] follows.
 const HAS_CONTACT: u8 = 0x80;
@@ -65,6 +67,7 @@ impl<'a> TotalsEvent<'a> {
                     out.write_u32s(&[window.opens_at, window.ends_at]);
                 }
             }
+            Self::EndGracePeriods => out.push(TAG_END_GRACE_PERIODS),
             Self::Account => out.push(TAG_ACCOUNT),
             Self::SyncState(node, MemberSyncState { since, serving_state, .. }) => {
                 out.push(TAG_SYNC_STATE);
@@ -107,6 +110,7 @@ impl<'a> TotalsEvent<'a> {
                 };
                 Self::Gap(GapScope { limit, total }, gap)
             }
+            [TAG_END_GRACE_PERIODS] => Self::EndGracePeriods,
             [TAG_ACCOUNT] => Self::Account,
             [TAG_SYNC_STATE] => Self::SyncState(bytes.read_u64()?, MemberSyncState::decode(bytes)?),
             [TAG_DISCONNECTED] => Self::Disconnected(bytes.read_u64()?, bytes.read_optional_u32()?),
@@ -139,6 +143,20 @@ impl SavedTotals {
             last_applied_second,
             ..Self::default()
         })
+    }
+
+    /// Combines the decoded heads of a snapshot. The last is the real one, and each earlier one is
+    /// the output of [`GracePeriod::encode`].
+    pub fn from_heads(mut heads: Vec<Self>) -> Self {
+        let mut totals = heads.pop().unwrap_or_default();
+        for Self { series, last_applied_second: ends_at, .. } in heads {
+            for (id, Series { keep, .. }) in series {
+                if let Some(series) = totals.series.get_mut(&id) {
+                    series.grace_periods.push(GracePeriod { keep, ends_at });
+                }
+            }
+        }
+        totals
     }
 
     /// Returns whether the head has data that format 5 cannot store.
@@ -245,6 +263,17 @@ impl SavedTotals {
             };
         }
         Some(())
+    }
+}
+
+impl GracePeriod {
+    /// Encodes the period as a head with one series, whose time is the end of the period.
+    ///
+    /// A grace period must not prevent a downgrade. Older releases reject unknown sections, but
+    /// replace a head with the next one, so they drop a period that precedes the real head.
+    pub fn encode(self, id: SeriesId, out: &mut Vec<u8>) {
+        out.write_u32s(&[self.ends_at, 0, 1]);
+        Series { keep: self.keep, ..Series::default() }.encode(id, out);
     }
 }
 

@@ -56,4 +56,7 @@ pub enum TotalsEvent<'a> {
     /// Records an operator's statement that a member's process died in this Unix second. A time
     /// before the member's last contact, such as 0, withdraws the statement. Requires format 8.
     Died(u64, u32),
+    /// Makes each shorter `keep` take effect now, instead of after its grace period. Requires
+    /// format 9.
+    EndGracePeriods,
 }

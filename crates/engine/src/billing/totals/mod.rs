@@ -23,6 +23,7 @@ mod customer;
 pub(crate) mod encoding;
 mod event;
 mod gap;
+mod grace_period;
 mod headroom;
 mod legacy;
 mod series;
@@ -46,6 +47,7 @@ use crate::time::{SECOND, UtcTime};
 pub use customer::{Customer, Total, TotalMetadata, TotalsPosting, UnitOrigins};
 pub use event::{GapScope, TotalsEvent};
 pub use gap::{Gap, GapCause, GapDirection, Gaps, Span};
+pub use grace_period::{GRACE_PERIOD_SECS, GracePeriod, GracePeriods};
 pub use headroom::{ApiMemory, ApiSums, has_capacity_everywhere};
 pub use series::{RetainedLimit, Series, SeriesExtensions, SeriesId};
 pub use sync_state::{LastResponse, MemberContact, MemberSyncState, ServingState};
@@ -146,6 +148,12 @@ impl SavedTotals {
         self.pages.values().flat_map(|page| sorted(page, |_, _| true))
     }
 
+    pub fn grace_periods(&self) -> impl Iterator<Item = (SeriesId, GracePeriod)> {
+        self.series.iter().flat_map(|(id, series)| {
+            series.grace_periods.all().iter().map(move |period| (*id, *period))
+        })
+    }
+
     /// Returns a hash for comparing replicas, or 0 if there are no totals. The hash does not depend
     /// on hash map order.
     pub fn hash(&self) -> u64 {
@@ -160,6 +168,9 @@ impl SavedTotals {
         let mut sum = 0_u64;
         for (id, series) in &self.series {
             sum = sum.wrapping_add(hash_of(&|out| series.encode(*id, out)));
+        }
+        for (id, period) in self.grace_periods() {
+            sum = sum.wrapping_add(hash_of(&|out| period.encode(id, out)));
         }
         for (key, customer) in self.pages.values().flat_map(|page| page.iter()) {
             sum = sum.wrapping_add(hash_of(&|out| customer.encode(*key, out)));

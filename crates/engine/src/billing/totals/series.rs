@@ -7,6 +7,7 @@ use crate::charge::LimitId;
 use crate::key::Key;
 
 use super::gap::{Gap, GapCause, GapDirection, Gaps, Span};
+use super::grace_period::GracePeriods;
 use super::window::Window;
 use super::{FINAL_AFTER, UNLISTED_KEEP};
 
@@ -48,6 +49,8 @@ pub struct Series {
     pub meter: String,
     /// The retention period in seconds, counted from the end of a window.
     pub keep: u32,
+    /// The longer retention periods that still apply.
+    pub grace_periods: GracePeriods,
     /// When the policy stopped retaining this series, for example because the limit was removed or
     /// got another `per`. `None` while the policy retains it.
     pub ended_at: Option<u32>,
@@ -109,8 +112,17 @@ impl Series {
 
     /// Returns the earliest window end that is still retained.
     pub fn retained_from(&self, now: u32) -> u32 {
+        self.retained_from_with(self.keep_at(now), now)
+    }
+
+    /// Returns the retention period that applies at `now`.
+    pub(crate) fn keep_at(&self, now: u32) -> u32 {
+        self.keep.max(self.grace_periods.keep_at(now))
+    }
+
+    fn retained_from_with(&self, keep: u32, now: u32) -> u32 {
         let before = Some(self.record.was_retained_from).filter(|before| *before < now);
-        now.saturating_sub(self.keep).max(before.unwrap_or(0))
+        now.saturating_sub(keep).max(before.unwrap_or(0))
     }
 
     /// Returns the meter that the limit counted at the end of `window`.
@@ -152,9 +164,13 @@ impl Series {
     }
 
     /// Records what must be remembered when a policy edit replaces this series with `next`.
-    pub(crate) fn record_edit(&mut self, next: &Self, now: u32) {
+    ///
+    /// A grace period has deleted nothing unless it had ended by `last_applied_second`, so a node
+    /// that was stopped at the deadline can still start with the longer `keep`.
+    pub(crate) fn record_edit(&mut self, next: &Self, now: u32, last_applied_second: u32) {
         if next.keep > self.keep {
-            self.record.was_retained_from = self.retained_from(now);
+            let keep = self.keep_at(last_applied_second);
+            self.record.was_retained_from = self.retained_from_with(keep, now);
         }
         if next.meter != self.meter {
             let meters = &mut self.record.earlier_meters;
@@ -172,6 +188,7 @@ impl Series {
         };
         let final_after = self.record.final_after;
         self.record = SeriesExtensions { final_after, was_closed_through, ..earlier.record };
+        self.grace_periods = earlier.grace_periods;
         self.marks = earlier.marks;
         self.bytes = earlier.bytes;
     }

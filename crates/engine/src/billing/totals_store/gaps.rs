@@ -62,6 +62,7 @@ impl TotalsWriter {
                 self.record_gap(GapScope::all(limit), gap, now, growth_budget);
             }
             TotalsEvent::Erase(key) => self.erase(key),
+            TotalsEvent::EndGracePeriods => self.end_grace_periods(),
             TotalsEvent::Gap(scope, gap) => {
                 let growth_budget = GrowthBudget { may_be_for_account: true, ..*growth_budget };
                 self.record_gap(scope, gap, now, &growth_budget);

@@ -25,6 +25,7 @@
 //! its total on a strict limit, even if memory has filled up since.
 
 mod amendments;
+mod deletions;
 mod early_refunds;
 mod gaps;
 mod legacy;
@@ -40,8 +41,9 @@ use alloc::vec::Vec;
 use core::ops::Deref;
 
 use crate::billing::totals::{
-    ApiMemory, Customer, CustomerPage, Gap, GapCause, PAGES, RetainedLimit, SavedTotals,
-    SeriesExtensions, SeriesId, Span, Window, has_capacity_everywhere, page_of, to_epoch_secs,
+    ApiMemory, Customer, CustomerPage, Gap, GapCause, GracePeriods, PAGES, RetainedLimit,
+    SavedTotals, SeriesExtensions, SeriesId, Span, Window, has_capacity_everywhere, page_of,
+    to_epoch_secs,
 };
 use crate::charge::{Charge, LimitId};
 use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
@@ -52,6 +54,7 @@ use crate::sync::{AtomicBool, AtomicU64, Mutex, MutexGuard, Ordering, PoisonErro
 use crate::table::LIMITS_MAX;
 use crate::time::{Now, SECOND};
 
+pub use deletions::{DeletionTiming, PlannedDeletion};
 pub(crate) use posting::TotalsDelta;
 pub(crate) use posting::saturating_signed;
 
@@ -115,6 +118,7 @@ impl TotalsWriter {
     pub(crate) fn set_retained_limits(&self, limits: Vec<RetainedLimit>, now: u32) {
         let mut head = lock(&self.head);
         head.api_sums = None;
+        let last_applied_second = head.last_applied_second;
         let mut series_by_limit = vec![NOT_RETAINED; LIMITS_MAX];
         for RetainedLimit { limit, id, mut series, charged_since } in limits {
             let earlier = head.series.remove(&id);
@@ -127,7 +131,12 @@ impl TotalsWriter {
                     series.keep = earlier.keep;
                 }
                 if self.rules_version() >= rules::SERIES_EDITS {
-                    earlier.record_edit(&series, now);
+                    earlier.record_edit(&series, now, last_applied_second);
+                }
+                if self.has_grace_periods() {
+                    // `now` lags behind the calendar after the clock was set back.
+                    let now = now.max(last_applied_second);
+                    earlier.grace_periods.record_change(earlier.keep, series.keep, now);
                 }
                 series.inherit_from(earlier, now);
             }
@@ -158,6 +167,13 @@ impl TotalsWriter {
             slot.store(id, Ordering::Relaxed);
         }
         self.is_in_use.store(!head.series.is_empty(), Ordering::Relaxed);
+    }
+
+    /// Ends all grace periods. All nodes of a cluster must call this at the same log entry.
+    fn end_grace_periods(&self) {
+        for series in lock(&self.head).series.values_mut() {
+            series.grace_periods = GracePeriods::default();
+        }
     }
 
     /// Lets `change` create, modify or delete a customer, and updates the memory accounting.
@@ -389,7 +405,8 @@ fn prune_series(head: &mut SavedTotals, now: u32) {
     let longest_window = (Period::Year.max_length().get() / SECOND) as u32;
     head.api_sums = None;
     head.series.retain(|_, series| {
-        let oldest = now.saturating_sub(series.keep).saturating_sub(longest_window);
+        series.grace_periods.prune(now);
+        let oldest = now.saturating_sub(series.keep_at(now)).saturating_sub(longest_window);
         series.prune_before(oldest);
         series.ended_at.is_none_or(|ended_at| ended_at >= oldest)
     });
