@@ -12,7 +12,7 @@
 //! | --- | --- |
 //! | leader with a quorum | merges local and forwarded proposals into entries |
 //! | leader without a quorum | proposes nothing, and returns local proposals to `Proposals` |
-//! | follower | forwards local proposals to the leader |
+//! | follower | forwards local proposals to the leader, once it has caught up |
 //! | no known leader | leaves local proposals waiting |
 //!
 //! The leader makes every choice that replicas could not make deterministically, and writes the
@@ -123,6 +123,9 @@ pub struct Batcher<SM: RaftStateMachine<TypeConfig>> {
     leader_state: Option<LeaderState>,
     last_election: Election,
     forwarding: Option<ForwardingState>,
+    /// The log index that a follower must apply before it forwards: the leader's commit index when
+    /// contact began, or 0 once that entry is applied. `None` in other roles.
+    catch_up_index: Option<u64>,
 }
 
 struct RaftStopped;
@@ -166,6 +169,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             leader_state: None,
             last_election: Election::default(),
             forwarding: None,
+            catch_up_index: None,
         }
     }
 
@@ -192,6 +196,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             let _ = poll_fn(|context| Poll::Ready(self.poll_in_flight(context))).await;
             let role = self.role();
             let raw = self.clocks.raw();
+            let is_catching_up = self.hold_while_catching_up(role);
 
             // An idle batcher may not yet have told `Proposals` that the leader is gone.
             if is_timer_due || (is_idle && role == Role::NoLeader) {
@@ -222,7 +227,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                     self.inbox.drain();
                     // With a full log, this node could not apply the entry to respond to its
                     // callers.
-                    if log.has_capacity_for(0) {
+                    if !is_catching_up && log.has_capacity_for(0) {
                         self.forward(leader, term);
                     }
                 }
@@ -280,6 +285,20 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             tokio::task::yield_now().await;
         }
         Ok(())
+    }
+
+    /// Holds a follower's proposals until it has applied the entries that it missed while it had no
+    /// leader. Returns whether they are held.
+    fn hold_while_catching_up(&mut self, role: Role) -> bool {
+        if !matches!(role, Role::Follower { .. }) {
+            self.catch_up_index = None;
+            return false;
+        }
+
+        let index = self.catch_up_index.unwrap_or(u64::MAX).min(self.inbox.committed());
+        let is_held = index > 0 && self.proposals.hold_until_applied(index);
+        self.catch_up_index = Some(if is_held { index } else { 0 });
+        is_held
     }
 
     /// Returns whether a leader would currently accept a new proposal from this node.
@@ -472,6 +491,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             }
         };
 
+        self.proposals.record_committed(self.inbox.committed());
         loop {
             let mut frame = ForwardFrame::new(term, last_sequence);
             let mut bytes = 0;

@@ -24,6 +24,13 @@
 //! forwarded to the new leader. Until then nothing new is forwarded, because a leader accepts a
 //! node's proposals only in sequence order.
 //!
+//! # Snapshots
+//!
+//! A snapshot has no outcomes, so installing one fails the proposals that its entries may contain.
+//! Entries that were committed before a proposal was forwarded cannot contain the proposal. A
+//! follower that has missed entries is likely to get a snapshot, so the follower *holds* its
+//! proposals until it has caught up. A held proposal may wait for [`Timing::proposal_timeout`].
+//!
 //! # Probes
 //!
 //! After startup or a timeout, the node submits an empty batch, a *probe*, whenever nothing else is
@@ -49,7 +56,7 @@ mod overdue;
 mod pending;
 mod state;
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -106,6 +113,8 @@ pub struct Proposals {
     tuning: Tuning,
     state: Mutex<ProposalsState>,
     progress: Progress,
+    /// A log index that is known to be committed. Only the batcher uses it.
+    committed: AtomicU64,
     /// The average wait of the oldest local proposal in each applied entry.
     pub(crate) applied_waits: Average,
     /// How long proposals waited until they were first forwarded.
@@ -137,6 +146,7 @@ impl Proposals {
             tuning,
             state: Mutex::new(state),
             progress: Progress::default(),
+            committed: AtomicU64::new(0),
             applied_waits: Average::default(),
             queue_waits: StageHistogram::default(),
             wake: Notify::new(),
@@ -367,6 +377,24 @@ impl Proposals {
         }
     }
 
+    /// Records the leader's commit index. Proposals that are forwarded from now on can only be in
+    /// later entries.
+    pub(crate) fn record_committed(&self, index: u64) {
+        self.committed.store(index, Ordering::Relaxed);
+    }
+
+    /// Returns whether this node has yet to apply the entry at `index`. If so, the caller must
+    /// forward nothing, and the waiting proposals count as held.
+    pub(crate) fn hold_until_applied(&self, index: u64) -> bool {
+        let now = self.clocks.raw();
+        let mut state = self.lock();
+        let is_behind = state.applied.log_id.map_or(0, |log_id| log_id.index) < index;
+        if is_behind {
+            state.held_at = Some(now);
+        }
+        is_behind
+    }
+
     /// Returns the next proposal for the leader of `term` if `fits` accepts its size, and marks it
     /// as forwarded. Callers whose deadline has passed are failed instead. The last element is the
     /// calendar time at which the proposal was submitted.
@@ -410,7 +438,12 @@ impl Proposals {
                 self.queue_waits.record(now.saturating_sub(pending.submitted_at));
             }
             let first_at = pending.forwarded.map_or(now, |forwarded| forwarded.first_at);
-            pending.forwarded = Some(Forwarded { term, first_at });
+            // A proposal that is resent to the same leader may already be in the log.
+            let committed = match pending.forwarded {
+                Some(earlier) if earlier.term == term => earlier.committed,
+                _ => self.committed.load(Ordering::Relaxed),
+            };
+            pending.forwarded = Some(Forwarded { term, first_at, committed });
             let id = ProposalId { node: self.node, incarnation: self.incarnation, sequence };
             let submitted_at = state.applied.calendar_at(pending.submitted_at);
             return Some((id, pending.payload.clone(), submitted_at));
@@ -622,23 +655,31 @@ impl Proposals {
         }
     }
 
-    /// Records that a snapshot has replaced the state. The entries that it covers may contain
-    /// forwarded proposals, so those fail with `UnknownOutcome`.
+    /// Records that a snapshot has replaced the state. The proposals that its entries may contain
+    /// fail with `UnknownOutcome`.
     pub(crate) fn record_snapshot(&self, log_id: Option<LogId>, now: Now) {
         let raw = self.clocks.raw();
         let mut state = self.lock();
+        let term_before = state.applied.term();
         state.applied = AppliedState { log_id, now, raw };
-        state.overdue.fail_all();
+        let Some(last) = log_id else { return };
 
-        let forwarded: Vec<u64> = state
+        state.overdue.fail_skipped(last);
+        let is_skipped = |forwarded: Forwarded| forwarded.may_be_at_or_before(last);
+        let skipped: Vec<u64> = state
             .pending
             .iter()
-            .filter(|(_, pending)| pending.forwarded.is_some())
+            .filter(|(_, pending)| pending.forwarded.is_some_and(is_skipped))
             .map(|(&sequence, _)| sequence)
             .collect();
-        for sequence in forwarded {
+        for sequence in skipped {
             state.fail(sequence, SubmitError::UnknownOutcome);
         }
+
+        if term_before < last.leader_id.term {
+            state.requeue_if(|forwarded_in| forwarded_in < last.leader_id.term);
+        }
+        self.wake.notify_one();
     }
 }
 

@@ -317,6 +317,48 @@ fn a_follower_that_starts_again_during_a_snapshot_soon_gets_entries() {
     assert!(catches_up(&mut cluster));
 }
 
+/// Regression test: a restarted follower forwarded requests before it had caught up. The snapshot
+/// then hid their outcomes, so calls that the follower had denied stayed billed.
+#[test]
+fn a_follower_that_catches_up_from_a_snapshot_learns_all_outcomes() {
+    for is_snapshot_newer in [false, true] {
+        let mut cluster = TestCluster::start_with_legacy(1, &[false; 3]);
+        let leads = |node: &usize| cluster.running_node(*node).cluster_node.raft.is_leader();
+        let leader = (0..3).find(leads).unwrap();
+        let follower = (leader + 1) % 3;
+        let submit = |cluster: &mut TestCluster, node| {
+            let check = batch(CHECK, vec![charge(ShareLimit::Subtracted, 1, 1)]);
+            let proposals = &cluster.running_node(node).cluster_node.proposals;
+            let answer = proposals.submit(&check, FIRST_POLICY, None);
+            cluster.run(20);
+            answer
+        };
+        cluster.network.crash(follower, false);
+        cluster.nodes[follower].process = None;
+        (0..100).for_each(|_| drop(submit(&mut cluster, leader)));
+        cluster.take_snapshot(leader);
+        cluster.run(3 * WORK_TICKS);
+
+        cluster.start_node(follower);
+        let mut answers = Vec::new();
+        while cluster.oracle.lock().unwrap().restores == 0 {
+            assert!(answers.len() < 100, "the follower gets no snapshot");
+            answers.push(submit(&mut cluster, follower));
+            if is_snapshot_newer {
+                drop(submit(&mut cluster, leader));
+                let cluster_node = Arc::clone(&cluster.running_node(leader).cluster_node);
+                let snapshot = async move { cluster_node.snapshots().trigger().await.unwrap() };
+                cluster.running_node(leader).spawn(snapshot);
+            }
+        }
+        cluster.run(WORK_TICKS);
+        assert!(answers.len() > 2, "the snapshot came too soon to test anything");
+        for mut answer in answers {
+            assert_eq!(answer.try_recv().unwrap().err(), None, "newer: {is_snapshot_newer}");
+        }
+    }
+}
+
 /// The others write off an unreachable share holder, so it must have stopped deciding by then.
 #[test]
 fn a_share_holder_that_is_partitioned_decides_from_its_share_only_during_its_lease() {

@@ -8,15 +8,17 @@ use std::collections::BTreeMap;
 
 use tollkeeper_engine::batch::{AppliedBatch, SubmitError};
 
+use crate::types::LogId;
+
 use super::callers::Callers;
+use super::pending::Forwarded;
 
 /// Once this many callers are overdue, further batches fail with `UnknownOutcome`.
 const OVERDUE_MAX: usize = 16_384;
 
 struct OverdueBatch {
     callers: Callers,
-    /// The term in which the batch was last forwarded.
-    term: u64,
+    forwarded: Forwarded,
     /// When this node first noticed that a later batch of its own had been applied.
     overtaken_at: Option<u64>,
 }
@@ -29,10 +31,10 @@ pub(super) struct OverdueBatches {
 }
 
 impl OverdueBatches {
-    pub(super) fn push(&mut self, sequence: u64, term: u64, callers: Callers) {
+    pub(super) fn push(&mut self, sequence: u64, forwarded: Forwarded, callers: Callers) {
         if self.callers < OVERDUE_MAX && !callers.all_closed() {
             self.callers += callers.0.len();
-            self.batches.insert(sequence, OverdueBatch { callers, term, overtaken_at: None });
+            self.batches.insert(sequence, OverdueBatch { callers, forwarded, overtaken_at: None });
         } else {
             callers.complete(Err(SubmitError::UnknownOutcome));
         }
@@ -52,7 +54,7 @@ impl OverdueBatches {
     /// Fails the batches forwarded before `term`. `term` must be that of an applied entry, which
     /// proves that those batches are lost.
     pub(super) fn fail_before_term(&mut self, term: u64) {
-        self.fail_if(SubmitError::NoQuorum, |overdue_batch| overdue_batch.term < term);
+        self.fail_if(SubmitError::NoQuorum, |overdue_batch| overdue_batch.forwarded.term < term);
     }
 
     /// Fails the batches that a later batch overtook at least `wait` nanoseconds ago. `applied` is
@@ -66,6 +68,13 @@ impl OverdueBatches {
         }
         self.fail_if(SubmitError::Overloaded, |overdue_batch| {
             overdue_batch.overtaken_at.is_some_and(|at| now.saturating_sub(at) >= wait)
+        });
+    }
+
+    /// Fails the batches that a snapshot up to the entry `last` may contain.
+    pub(super) fn fail_skipped(&mut self, last: LogId) {
+        self.fail_if(SubmitError::UnknownOutcome, |overdue_batch| {
+            overdue_batch.forwarded.may_be_at_or_before(last)
         });
     }
 

@@ -7,6 +7,7 @@ use tollkeeper_policy::ChangeResult;
 
 use crate::formats::entry::{decode_batch, encode_batch};
 use crate::host::ChangeRefusal;
+use crate::types::LogId;
 
 use super::callers::Callers;
 
@@ -99,6 +100,15 @@ pub(super) struct Forwarded {
     pub(super) term: u64,
     /// When the proposal was first forwarded.
     pub(super) first_at: u64,
+    /// A log index that was committed before the proposal was first forwarded in `term`.
+    pub(super) committed: u64,
+}
+
+impl Forwarded {
+    /// Returns whether the committed entry `last`, or an earlier entry, may contain the proposal.
+    pub(super) fn may_be_at_or_before(self, last: LogId) -> bool {
+        self.term <= last.leader_id.term && self.committed < last.index
+    }
 }
 
 impl PendingProposal {

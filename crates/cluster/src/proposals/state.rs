@@ -71,6 +71,8 @@ pub(super) struct ProposalsState {
     pub(super) leaderless_at: Option<u64>,
     /// The start of the current period without a leader, as observed by `expire`.
     pub(super) leaderless_since: Option<u64>,
+    /// When proposals were last held, because this node was catching up with the leader.
+    pub(super) held_at: Option<u64>,
     /// The submission time of the first proposal that timed out. Cleared when a proposal is
     /// applied.
     pub(super) failing_since: Option<u64>,
@@ -97,6 +99,7 @@ impl ProposalsState {
             received: None,
             leaderless_at: None,
             leaderless_since: None,
+            held_at: None,
             failing_since: None,
             is_stopping: false,
         }
@@ -121,13 +124,20 @@ impl ProposalsState {
             let had_leader = self.leaderless_at.is_none_or(|at| at < pending.submitted_at);
             let may_wait = has_leader && matches!(pending.reply, Responder::Change(_));
             let forwarded_max = forwarded_max * if may_wait { CHANGE_TIMEOUT_FACTOR } else { 1 };
+            let was_held = self.held_at >= Some(pending.submitted_at);
             let reason = match pending.forwarded {
                 None if now >= pending.deadline_at => SubmitError::DeadlineExceeded,
+                None if was_held && has_leader && age < forwarded_max => continue,
+                None if was_held && age >= leaderless_max => SubmitError::NoQuorum,
                 None if age >= leaderless_max && had_leader => SubmitError::Overloaded,
                 None if age >= leaderless_max => SubmitError::NoQuorum,
                 Some(Forwarded { first_at, .. })
                     if now.saturating_sub(first_at) >= forwarded_max =>
                 {
+                    SubmitError::UnknownOutcome
+                }
+                // Holding a proposal must not extend its caller's longest wait.
+                Some(_) if was_held && age >= leaderless_max + forwarded_max => {
                     SubmitError::UnknownOutcome
                 }
                 _ => continue,
@@ -144,10 +154,10 @@ impl ProposalsState {
             match self.remove(sequence) {
                 Some(PendingProposal {
                     reply: Responder::LateOutcome(reply),
-                    forwarded: Some(Forwarded { term, .. }),
+                    forwarded: Some(forwarded),
                     ..
                 }) => {
-                    self.overdue.push(sequence, term, reply);
+                    self.overdue.push(sequence, forwarded, reply);
                 }
                 Some(pending) => pending.reply.fail(reason),
                 None => {}

@@ -247,6 +247,78 @@ fn a_snapshot_that_skips_entries_leaves_the_outcome_unknown() {
     assert_eq!(refused.try_recv().unwrap().unwrap_err(), SubmitError::Stopping);
 }
 
+/// Regression: an older snapshot failed the proposal too, so a denied call stayed billed.
+#[test]
+fn a_snapshot_fails_only_the_proposals_that_it_may_contain() {
+    // The proposal is forwarded in term 3, after entry 40 was committed.
+    for (last, may_contain) in [
+        (entry(3, 39), false),
+        (entry(3, 40), false),
+        (entry(2, 41), false),
+        (entry(3, 41), true),
+        (entry(4, 41), true),
+    ] {
+        for is_overdue in [false, true] {
+            let (proposals, clock) = new_proposals();
+            let billed = CommandBatch { wants_late_outcomes: true, ..batch() };
+            let mut answer = proposals.submit(&billed, 5, None);
+            proposals.record_committed(40);
+            assert_eq!(forwarded(&proposals, 3), [1]);
+            // Resending says nothing about the first copy.
+            proposals.record_committed(50);
+            proposals.requeue(3);
+            assert_eq!(forwarded(&proposals, 3), [1]);
+            if is_overdue {
+                clock.0.store(FORWARDED_NANOS_MAX, Ordering::Relaxed);
+                proposals.expire(true);
+            }
+
+            proposals.record_snapshot(Some(last), now(9).unwrap());
+            let id = ProposalId { node: 7, incarnation: 1, sequence: 1 };
+            proposals.complete_batch(&id, Ok(AppliedBatch::default()));
+            let expected = may_contain.then_some(SubmitError::UnknownOutcome);
+            assert_eq!(answer.try_recv().unwrap().err(), expected, "{last} {is_overdue}");
+        }
+    }
+}
+
+#[test]
+fn an_older_snapshot_of_a_later_term_proves_that_a_proposal_is_lost() {
+    let (proposals, _) = new_proposals();
+    let _answer = proposals.submit(&batch(), 5, None);
+    proposals.record_committed(40);
+    assert_eq!(forwarded(&proposals, 3), [1]);
+    proposals.record_snapshot(Some(entry(4, 40)), now(9).unwrap());
+    assert_eq!(forwarded(&proposals, 4), [1]);
+}
+
+#[test]
+fn a_held_proposal_waits_as_long_as_a_forwarded_one() {
+    for (catches_up, fails_at, reason) in [
+        (false, FORWARDED_NANOS_MAX, SubmitError::NoQuorum),
+        (true, LEADERLESS_NANOS_MAX + FORWARDED_NANOS_MAX, SubmitError::UnknownOutcome),
+    ] {
+        let (proposals, clock) = new_proposals();
+        let expire_at = |nanos| {
+            clock.0.store(nanos, Ordering::Relaxed);
+            proposals.expire(true);
+        };
+        let mut answer = proposals.submit(&batch(), 5, None);
+        assert!(proposals.hold_until_applied(40));
+        expire_at(FORWARDED_NANOS_MAX / 2);
+        if catches_up {
+            proposals.record_snapshot(Some(entry(3, 40)), now(9).unwrap());
+            assert!(!proposals.hold_until_applied(40));
+            assert_eq!(forwarded(&proposals, 3), [1]);
+        }
+
+        expire_at(fails_at - 1);
+        assert!(answer.try_recv().is_err());
+        expire_at(fails_at);
+        assert_eq!(answer.try_recv().unwrap().unwrap_err(), reason);
+    }
+}
+
 #[test]
 fn proposals_beyond_the_maximum_are_refused() {
     let (proposals, _) = new_proposals();
