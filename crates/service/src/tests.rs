@@ -29,6 +29,8 @@ struct State {
     batches: usize,
     commands: usize,
     has_format_4_member: bool,
+    is_catching_up: bool,
+    system_clock: UtcTime,
 }
 
 struct Waiting {
@@ -54,6 +56,15 @@ impl Log {
     /// Says whether a member runs the release of format 4.
     pub fn set_format_4_member(&self, is_member: bool) {
         self.state.lock().unwrap().has_format_4_member = is_member;
+    }
+
+    pub fn set_system_clock(&self, time: UtcTime) {
+        self.state.lock().unwrap().system_clock = time;
+    }
+
+    /// Says whether the node has yet to apply an entry that was created after it started.
+    pub fn set_catching_up(&self, is_catching_up: bool) {
+        self.state.lock().unwrap().is_catching_up = is_catching_up;
     }
 
     /// Returns the number of command batches submitted.
@@ -141,6 +152,14 @@ impl Peers for Log {
 impl Consensus for Log {
     fn can_time_jump(&self) -> bool {
         false
+    }
+
+    fn system_clock(&self) -> UtcTime {
+        self.state.lock().unwrap().system_clock
+    }
+
+    fn has_caught_up(&self) -> bool {
+        !self.state.lock().unwrap().is_catching_up
     }
 
     fn try_allow(&self, _: &[Charge], _: u64, _: Now, _: &mut Vec<Reading>) -> Option<Decision> {

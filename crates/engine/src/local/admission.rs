@@ -25,8 +25,9 @@ pub struct LocalAdmission {
     pub(super) skipped_links: Vec<Charge>,
     /// When the latest request was admitted.
     pub(super) at: Now,
-    /// When the earliest request arrived, in Unix seconds.
-    pub(super) since: u32,
+    /// When the requests were served, which dates their gaps. `at` may be earlier, because the time
+    /// of a node that is catching up is outdated.
+    pub(super) span: Span,
     /// The sequence number of the decision, or `UNCOUNTED`. Fallback counters created later hold
     /// none of these units.
     pub(super) serial: u64,
@@ -71,8 +72,8 @@ impl LocalAdmission {
         let skipped_links = requested.filter(is_skipped);
         let skipped_links = skipped_links.map(|middle| Charge { cost: 0, ..middle }).collect();
 
-        let since = to_epoch_secs(at.calendar());
-        Self { charges: paid, first_links, skipped_links, at, since, serial }
+        let span = Span::at(to_epoch_secs(at.calendar()));
+        Self { charges: paid, first_links, skipped_links, at, span, serial }
     }
 
     /// Returns an admission whose units are in no fallback counter: a repeated request, or a
@@ -83,14 +84,19 @@ impl LocalAdmission {
 
     /// Records that the request arrived as early as `second`.
     pub fn record_requested_at(&mut self, second: u32) {
-        self.since = self.since.min(second);
+        self.span.from = self.span.from.min(second);
+    }
+
+    /// Records that the request was served during `span`, without changing its windows.
+    pub fn record_served_during(&mut self, span: Span) {
+        self.span = span;
     }
 
     /// Makes the log charge the windows of `second` instead. In the fallback counters, the units
     /// stay in their original windows.
     pub fn move_to(&mut self, second: u32) {
         self.at.utc = from_epoch_secs(second);
-        self.since = second;
+        self.span = Span::at(second);
         self.serial = UNCOUNTED;
     }
 
@@ -108,14 +114,15 @@ impl LocalAdmission {
         self.charges.iter().any(|paid| paid.key == charge.key)
     }
 
-    pub(super) fn span(&self) -> Span {
-        Span::at(self.since).union(Span::at(to_epoch_secs(self.at.calendar())))
+    /// Returns the Unix second that determines the windows of the units.
+    pub(super) fn second(&self) -> u32 {
+        to_epoch_secs(self.at.calendar())
     }
 
     /// Whether any units belong to a calendar window that opens after `second`. After an outage,
     /// the log's time may lag the time of local decisions.
     pub(super) fn is_in_future_window(&self, second: u32) -> bool {
-        let admitted = self.span().to;
+        let admitted = self.second();
         let mut windows = self.charges.iter().filter_map(|charge| Window::at(charge, admitted));
         admitted > second && windows.any(|window| window.opens_at > second)
     }
@@ -128,7 +135,7 @@ impl LocalAdmission {
     pub fn split_off(&mut self, should_move: impl Fn(&Charge) -> bool) -> Self {
         let moved = self.charges.extract_if(.., |charge| should_move(charge)).collect();
         let unpaid = self.first_links.iter().chain(&self.skipped_links).copied();
-        Self { since: self.since, ..Self::new(moved, unpaid, self.at, self.serial) }
+        Self { span: self.span, ..Self::new(moved, unpaid, self.at, self.serial) }
     }
 
     /// Splits the admission into parts that the log can charge independently: single counters and

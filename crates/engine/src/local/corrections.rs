@@ -142,7 +142,7 @@ impl Correction {
 
     fn span(&self) -> Span {
         match *self {
-            Self::Charge(ref admission, _) => admission.span(),
+            Self::Charge(ref admission, _) => admission.span,
             Self::Refund { span, .. } | Self::Revoke { span, .. } | Self::Cancel { span, .. } => {
                 span
             }
@@ -220,7 +220,7 @@ impl MergeKey {
     fn for_admission(admission: &LocalAdmission) -> Self {
         let charges = admission.charges.iter().chain(&admission.first_links);
         let counters = charges
-            .map(|charge| (CounterId::for_charge(charge), Window::at(charge, admission.span().to)));
+            .map(|charge| (CounterId::for_charge(charge), Window::at(charge, admission.second())));
         Self {
             counters: counters.collect(),
             is_counted_locally: admission.serial != super::admission::UNCOUNTED,
@@ -384,13 +384,13 @@ fn merge_admissions(
             new.cost = new.cost.saturating_add(old.cost);
             has_earlier_units = true;
         } else {
-            pending_events.record_lost(UnchargedReason::WindowEnded, &[*old], earlier.span());
+            pending_events.record_lost(UnchargedReason::WindowEnded, &[*old], earlier.span);
         }
     }
 
     if has_earlier_units {
         later.serial = later.serial.min(earlier.serial);
-        later.record_requested_at(earlier.since);
+        later.span = later.span.union(earlier.span);
     }
     later
 }

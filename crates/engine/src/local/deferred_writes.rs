@@ -75,7 +75,7 @@ impl LocalFallback {
             // Only a wrong clock dates a decision this far ahead, and its window may not have
             // opened yet.
             if let Correction::Charge(admission, _) = &mut correction
-                && admission.span().to.saturating_sub(second) > TRUSTED_CLOCK_SKEW_MAX
+                && admission.second().saturating_sub(second) > TRUSTED_CLOCK_SKEW_MAX
             {
                 admission.move_to(second);
             }

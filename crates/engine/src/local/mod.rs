@@ -383,7 +383,7 @@ impl LocalFallback {
                 return self.pending_events.record_lost(
                     reason,
                     &admission.all_charges(),
-                    admission.span(),
+                    admission.span,
                 );
             }
             Resolution::Denied(id) => (admission.split_off(|charge| !charge.counts_denials()), id),

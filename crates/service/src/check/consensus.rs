@@ -26,11 +26,11 @@ use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::shares::FlushWait;
 use tollkeeper_engine::table::DecisionClock;
-use tollkeeper_engine::time::{Nanos, Now};
+use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 
 use crate::{BatchReply, Core, LoadedPolicy, Service};
 
-use super::billing::BeforeSubmit;
+use super::billing::{BeforeSubmit, estimate_calendar};
 use super::decision_path::{DecisionPath, PathSelector};
 use super::denial_shortcut::EarlierReads;
 use super::error::CheckError;
@@ -58,8 +58,8 @@ pub(super) struct PendingRequests {
     reply: BatchReply,
     relay: RelayPoller,
     attempts: u32,
-    /// The time of the first attempt.
-    submitted_at: Now,
+    /// The calendar time of the first attempt.
+    submitted_at: UtcTime,
     /// The uptime at which to fall back, because a caller is about to time out.
     fallback_at: Option<Duration>,
     /// Whether the timer in `requests`, which is reused, applies to the current batch.
@@ -103,7 +103,7 @@ impl PendingRequests {
             reply,
             relay: RelayPoller::default(),
             attempts: 1,
-            submitted_at: clock.now(),
+            submitted_at: estimate_calendar(log, clock.now()),
             fallback_at,
             is_timer_set: false,
             is_detached: false,
@@ -167,7 +167,7 @@ impl PendingRequests {
         let in_flight = InFlightFallbacks::new(
             Arc::clone(service),
             in_flight,
-            to_epoch_secs(self.submitted_at.calendar()),
+            to_epoch_secs(self.submitted_at),
         );
         let reply = core::mem::replace(&mut self.reply, oneshot::channel().1);
         tokio::spawn(in_flight.track(reply));

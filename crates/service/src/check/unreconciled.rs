@@ -250,14 +250,21 @@ impl UnreconciledRequest {
             return;
         }
 
-        let is_trusted =
-            system_second - node_second <= TRUSTED_CLOCK_SKEW_MAX || !log.has_caught_up();
+        let is_outdated = !log.has_caught_up();
+        let has_same_windows = self.windows_at(system_second).eq(self.windows_at(node_second));
+        if let Some(admission) = self.admission.as_mut().filter(|_| has_same_windows) {
+            // Unless the node's time is known to be outdated, either clock may be the right one.
+            let from = if is_outdated { system_second } else { node_second };
+            admission.record_served_during(Span { from, to: system_second });
+        }
+
+        let is_trusted = system_second - node_second <= TRUSTED_CLOCK_SKEW_MAX || is_outdated;
         if !is_trusted || self.windows_at(system_second).any(|window| window.is_none()) {
             self.system_clock_second = Some(system_second);
             return;
         }
 
-        if self.windows_at(system_second).ne(self.windows_at(node_second)) {
+        if !has_same_windows {
             self.node_second = Some(node_second);
             if let Some(admission) = &mut self.admission {
                 admission.move_to(system_second);

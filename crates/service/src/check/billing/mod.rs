@@ -14,6 +14,7 @@
 //! | [`totals`] | completes the totals of a decided request |
 //! | [`names`] | attaches customer names to totals |
 //! | [`mode_gaps`] | records a gap when a request passes a limit without a charge |
+//! | [`gap_time`] | dates the gaps of a node that is catching up |
 //! | [`booked_thresholds`] | queues webhook events for split chains |
 //! | [`member_sync`], [`absence_detector`] | track which nodes may have unreplicated usage |
 //! | [`removal`] | determines the gap that removing a node leaves |
@@ -26,6 +27,8 @@ pub(super) mod names;
 
 pub(super) mod mode_gaps;
 
+mod gap_time;
+
 pub(super) mod booked_thresholds;
 
 pub(super) mod member_sync;
@@ -35,4 +38,5 @@ pub(super) mod absence_detector;
 pub(super) mod removal;
 
 pub(super) use before_submit::BeforeSubmit;
+pub(super) use gap_time::estimate_calendar;
 pub(super) use totals::after_outcome;

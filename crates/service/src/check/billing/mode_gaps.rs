@@ -2,18 +2,19 @@
 //! off, blocked or in shadow mode, or a report skipped it.
 
 use tollkeeper_engine::billing::totals::{
-    Gap, GapCause, GapScope, Span, TotalsEvent, to_epoch_secs,
+    Gap, GapCause, GapScope, Span, TotalsEvent, Window, to_epoch_secs,
 };
 use tollkeeper_engine::billing::totals_store::Totals;
 use tollkeeper_engine::chain::are_linked;
 use tollkeeper_engine::charge::{Amend, Charge};
-use tollkeeper_engine::time::Now;
+use tollkeeper_engine::time::{Now, UtcTime};
 use tollkeeper_policy::{Limit, Scratch};
 
 use crate::LoadedPolicy;
 use crate::check::deferred_writes::DeferredWrites;
 use crate::check::request::{ItemView, Operation};
 
+use super::gap_time::estimate_calendar;
 use super::names::Namer;
 
 /// Gaps are rounded outwards to this granularity, so that few requests need an event. A request at
@@ -111,7 +112,8 @@ pub(in crate::check) fn emit_skipped_gaps(
         for (limit, total) in
             handle.skipped_totals(request, item.skipped_limits(), &context, scratch)
         {
-            emit_gap(totals, &namer, 0, limit, total, GapCause::Uncounted, emit);
+            let gap = minute_gap(GapCause::Uncounted, now.calendar());
+            emit_gap(totals, &namer, 0, limit, total, gap, emit);
         }
     });
 }
@@ -125,12 +127,27 @@ fn record_mode_gap(
     cause: GapCause,
 ) {
     let totals = deferred_writes.core.state.totals();
-    emit_gap(totals, namer, position, limit, scope, cause, &mut |event| {
-        deferred_writes.enqueue_event(event)
-    });
+    let emit = &mut |event: TotalsEvent<'_>| deferred_writes.enqueue_event(event);
+    let node_time = namer.now.calendar();
+    let log = deferred_writes.core.log();
+    let served_at = log.map_or(node_time, |log| estimate_calendar(log, namer.now));
+
+    let has_window_ended = |(_, window): (_, Window)| window.ends_at <= to_epoch_secs(served_at);
+    if served_at > node_time && scope.total.is_none_or(has_window_ended) {
+        // The customer's current window is unknown, and the system clock may be wrong.
+        emit_gap(totals, namer, position, limit, scope, minute_gap(cause, node_time), emit);
+        let scope = GapScope::all(scope.limit);
+        return emit_gap(totals, namer, position, limit, scope, minute_gap(cause, served_at), emit);
+    }
+    emit_gap(totals, namer, position, limit, scope, minute_gap(cause, served_at), emit);
 }
 
-/// Emits a gap for the current minute unless it is already recorded, and the customer's name if
+fn minute_gap(cause: GapCause, at: UtcTime) -> Gap {
+    let from = to_epoch_secs(at) / GAP_STEP_SECS * GAP_STEP_SECS;
+    Gap { cause, span: Span { from, to: from.saturating_add(GAP_STEP_SECS - 1) } }
+}
+
+/// Emits `gap` unless it is already recorded, and the customer's name if
 /// that is missing.
 fn emit_gap(
     totals: &Totals,
@@ -138,11 +155,9 @@ fn emit_gap(
     position: usize,
     limit: &Limit,
     scope: GapScope,
-    cause: GapCause,
+    gap: Gap,
     emit: &mut dyn FnMut(TotalsEvent<'_>),
 ) {
-    let from = to_epoch_secs(namer.now.calendar()) / GAP_STEP_SECS * GAP_STEP_SECS;
-    let gap = Gap { cause, span: Span { from, to: from.saturating_add(GAP_STEP_SECS - 1) } };
     if totals.has_gap(scope, gap) {
         return;
     }

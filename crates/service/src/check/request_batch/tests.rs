@@ -3,6 +3,7 @@
 
 use std::net::Ipv4Addr;
 
+use tollkeeper_engine::billing::totals::{Span, TotalsEvent, from_epoch_secs, to_epoch_secs};
 use tollkeeper_engine::charge::{Amend, CHARGES_MAX, Charge, LimitId};
 use tollkeeper_engine::decision::{Refusal, Verdict};
 use tollkeeper_engine::key::Seed;
@@ -16,7 +17,7 @@ use tollkeeper_policy::{Policy, RenderedReply, Request, RequestPart, Source};
 
 use super::*;
 use crate::observe::denial_log::Cause;
-use crate::tests::Log;
+use crate::tests::{Log, moment};
 use crate::{
     AuditEntry, Author, CheckError, Denial, DeniedBy, Intent, ItemOutcome, LogEvent, Service,
 };
@@ -124,6 +125,59 @@ async fn a_request_whose_outcome_never_comes_is_not_charged_again() {
         service.local_fallback().stats().uncharged[UnchargedReason::UnknownOutcome as usize],
         1
     );
+}
+
+/// Returns the gaps that a check with an unknown outcome leaves on a limit with these `settings`, if
+/// the system clock reads `served_at`.
+async fn gaps_of_outdated_node(settings: &str, is_catching_up: bool, served_at: u32) -> Vec<Span> {
+    let limit = format!("calendar = '3/day', keep = '9day', {settings}");
+    let service = service_of(&POLICY.replace("bucket = '3/min'", &limit));
+    let (log, decider) = (Log::decides_for(&service), decider(&service));
+    log.set_system_clock(from_epoch_secs(served_at));
+    log.set_catching_up(is_catching_up);
+    log.pause();
+    let mut batch = RequestBatch::new(&decider);
+    check(&mut batch, b"t", None, Intent::Charge);
+    batch.respond_before(decider.cluster_time().after(Nanos::from_secs(60)));
+    batch.decide().await;
+
+    // The node installs a snapshot that may contain the check.
+    service.clock.sync_to_entry(Now { utc: from_epoch_secs(served_at), ..moment() });
+    log.lose_replies();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let mut gaps = Vec::new();
+    for stored in service.deferred_writes().drain() {
+        let mut events = &stored.payload[..];
+        while let Some(event) = TotalsEvent::decode(&mut events) {
+            if let TotalsEvent::Gap(_, gap) = event {
+                gaps.push(gap.span);
+            }
+        }
+    }
+    gaps
+}
+
+/// Regression: a node that was catching up dated its gaps by its outdated state, so that they missed
+/// their requests.
+#[tokio::test(start_paused = true)]
+async fn a_gap_has_the_time_of_its_request() {
+    let modes = ["local", "deny", "allow"].map(|mode| format!("when_unavailable = '{mode}'"));
+    for settings in modes.iter().map(String::as_str).chain(["mode = 'off'"]) {
+        for lag in [120, 3600, 86_400] {
+            let served_at = to_epoch_secs(moment().utc) + lag;
+            let gaps = gaps_of_outdated_node(settings, true, served_at).await;
+            let case = format!("{settings}, {lag} s behind: {gaps:?}");
+            assert!(gaps.iter().any(|gap| gap.covers(Span::at(served_at))), "{case}");
+            assert!(lag == 86_400 || gaps.iter().all(|gap| gap.from == served_at), "{case}");
+        }
+    }
+
+    // The time also moves backwards while a node catches up after a partition.
+    for lag in [120, 3600] {
+        let served_at = to_epoch_secs(moment().utc) + lag;
+        let gaps = gaps_of_outdated_node(&modes[0], false, served_at).await;
+        assert!(gaps.iter().any(|gap| gap.covers(Span::at(served_at))), "{lag}: {gaps:?}");
+    }
 }
 
 /// Regression: nothing resubmitted a stale batch once its caller had disconnected.
