@@ -105,6 +105,10 @@ pub const MEMBER_CONTACTS: RulesVersion = CORRECTIONS;
 
 /// Release 0.7.0. A shorter `keep` takes effect after a grace period. Before, it does so at once.
 pub const GRACE_PERIOD: RulesVersion = RulesVersion(11);
+/// A node's correction is not mistaken for a refund that has overtaken a late charge.
+pub(crate) const UNRECORDED_CORRECTIONS: RulesVersion = GRACE_PERIOD;
+/// A late charge that gets no total leaves a gap at the time of its request.
+pub(crate) const LATE_REFUSAL_TIMES: RulesVersion = GRACE_PERIOD;
 
 impl RulesVersion {
     pub const fn for_apply_version(apply_version: u8) -> Self {

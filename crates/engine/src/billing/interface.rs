@@ -305,8 +305,10 @@ impl Billing {
         }
         let mut groups = refund_groups(&reached);
         groups.retain(|paid| payers.may_have_paid(&paid[0]) == Some(true));
-        if self.totals.rules_version() >= rules::CORRECTIONS {
-            for group in &mut groups {
+        for group in &mut groups {
+            let since =
+                if has_payment(group) { rules::CORRECTIONS } else { rules::UNRECORDED_CORRECTIONS };
+            if self.totals.rules_version() >= since {
                 mark_as_correction(group);
             }
         }
@@ -414,7 +416,12 @@ impl Billing {
             payments.book(&chain, units, now)
         };
 
-        for (link, change) in chain.links.iter().zip(&changes) {
+        // The last link of a correction returns what the log has charged it. Earlier links take only
+        // what a caller's refund has displaced, and that refund may belong to a late charge.
+        let skips_last_link =
+            chain.is_correction() && self.totals.rules_version() >= rules::UNRECORDED_CORRECTIONS;
+        let recorded = changes.len() - usize::from(skips_last_link);
+        for (link, change) in chain.links.iter().zip(&changes[..recorded]) {
             self.totals.record_refund(link, change.posting);
         }
         if let [_, middle, _] = changes[..] {
@@ -517,7 +524,13 @@ impl Billing {
         let growth_budget = GrowthBudget { may_be_for_account: true, ..*context.growth_budget };
         if self.totals.is_in_use() {
             for charge in &billed {
-                self.totals.post_amendment(charge, amend, Nanos::ZERO, now, &growth_budget);
+                if self
+                    .totals
+                    .post_amendment(charge, amend, Nanos::ZERO, now, &growth_budget)
+                    .is_none()
+                {
+                    self.record_unposted_late_charge(charge, second, now);
+                }
             }
             self.totals.record_early_refund_gaps(&billed, second, now, &growth_budget);
             for links in split_chains(charges).filter(|_| detects_all_refunds) {
@@ -525,6 +538,21 @@ impl Billing {
             }
         }
         Ok(counters)
+    }
+
+    /// Records a gap at `second`, the time of the request, if a late charge got no total. Posting
+    /// knows only the time of the log entry.
+    fn record_unposted_late_charge(&self, charge: &Charge, second: u32, now: Now) {
+        let scope = GapScope::for_charge(charge, second);
+        if charge.cost > 0
+            && scope.total.is_some()
+            && self.totals.series_of(charge.limit).is_some()
+            && self.totals.rules_version() >= rules::LATE_REFUSAL_TIMES
+        {
+            let gap = Gap { cause: GapCause::NoCapacity, span: Span::at(second) };
+            let growth_budget = GrowthBudget { may_be_for_account: true, ..GrowthBudget::NONE };
+            self.totals.record_gap(scope, gap, now, &growth_budget);
+        }
     }
 
     /// Returns the units that `charge`'s limit has left in the window that contains `admitted`.

@@ -89,7 +89,7 @@ impl<'c> SplitChain<'c> {
     }
 
     /// Returns whether the links were [marked](mark_as_correction) as a node's correction.
-    pub(super) fn is_correction(&self) -> bool {
+    pub(crate) fn is_correction(&self) -> bool {
         self.links.iter().any(|link| link.on.split_chain() >= Some(FIRST_CORRECTION_CHAIN))
     }
 
@@ -192,13 +192,20 @@ pub fn refund_by_link(refunds: &mut Vec<Charge>, charges: &[Charge], readings: &
     }
 }
 
-/// Marks the payments in one of the [`refund_groups`] as a node's correction.
+/// Marks one of the [`refund_groups`] as a node's correction.
 ///
 /// A caller learns from the response how much of its refund was applied. Nobody reads the response
 /// to a correction, so a correction that cannot be applied exactly must leave a gap.
+///
+/// The payer of an unsplit chain is detached from its chain. Otherwise its total would record a
+/// refund, and a late charge would suspect that refund of having overtaken it.
 pub(crate) fn mark_as_correction(group: &mut [Charge]) {
-    for link in group.iter_mut().filter(|link| link.is_payment()) {
-        *link = in_chain(link, FIRST_CORRECTION_CHAIN);
+    for link in group {
+        *link = if link.is_payment() {
+            in_chain(link, FIRST_CORRECTION_CHAIN)
+        } else {
+            link.without_chain()
+        };
     }
 }
 

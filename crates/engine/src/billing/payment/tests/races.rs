@@ -5,9 +5,10 @@ use core::num::NonZeroU32;
 
 use crate::batch::{CommandBatch, CommandDetails, Operands};
 use crate::billing::payment::{customer_of, refund_by_link};
-use crate::billing::totals::{Customer, FINAL_AFTER, Span, Window};
-use crate::charge::{Amend, CHARGES_MAX, Charge};
+use crate::billing::totals::{Customer, FINAL_AFTER, SeriesId, Span, Window};
+use crate::charge::{Amend, CHARGES_MAX, Charge, CostSharing};
 use crate::command::Command;
+use crate::growth_budget::GrowthBudget;
 use crate::kinds::UNLIMITED;
 use crate::local::{Correction, LocalAdmission};
 use crate::reservation::{Amount, Step};
@@ -218,6 +219,61 @@ fn a_refund_that_overtakes_a_late_charge_leaves_a_gap_on_the_overage() {
             assert_eq!(shop.gaps(TODAY)[1..], [has_gap; 2], "{case:?}");
         }
     }
+}
+
+/// Regression: the late charge mistook the correction for its own refund, and left a gap.
+#[test]
+fn a_correction_before_a_late_charge_leaves_no_gap() {
+    for sharing in [CostSharing::Whole, CostSharing::Split] {
+        for id in [None, Some(idempotency_key())] {
+            for version in [rules::CORRECTIONS, rules::UNRECORDED_CORRECTIONS] {
+                let mut shop = clustered([10, 100], 0);
+                shop.state.reset_rules_version(version);
+                shop.sharing = sharing;
+                let late = shop.admit_overage(4);
+                let plan = [shop.links(8)[0]];
+                let corrections = shop.charge_denied(&plan, id);
+                shop.correct(&corrections);
+                shop.correct(&late);
+
+                let is_detached_by_node = sharing == CostSharing::Whole && id.is_none();
+                let has_gap = version == rules::CORRECTIONS && !is_detached_by_node;
+                assert_eq!(
+                    (shop.totals()[0], shop.gaps(TODAY)),
+                    ([0, 0, 4], [has_gap, false, has_gap]),
+                    "{sharing:?} {id:?} {version:?}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn a_refund_that_displaces_a_correction_leaves_a_gap_on_the_late_charge() {
+    let mut shop = clustered([10, 100], 0);
+    shop.check(10).unwrap();
+    let late = shop.admit_overage(4);
+    let corrections = shop.charge_denied(&shop.links(4), None);
+    shop.refund(0, 4, shop.second());
+    shop.correct(&corrections);
+    shop.correct(&late);
+    assert_eq!((shop.totals()[0], shop.gaps(TODAY)), ([6, 0, 4], [true, false, true]));
+}
+
+/// Regression: the gap had only the time at which the log applied the charge.
+#[test]
+fn a_late_charge_without_a_total_leaves_a_gap_at_the_time_of_its_request() {
+    let mut shop = clustered([10, 100], 0);
+    let (admitted, second) = (shop.now, shop.second());
+    shop.pass(30);
+    shop.details.growth_budget = GrowthBudget::NONE;
+    let late = Command::Amend { charges: 1, amend: Amend::Late(admitted.into()), id: None };
+    shop.apply(late, &[shop.links(4)[0].without_chain()], None);
+
+    let head = shop.state.totals().head();
+    let refused = head.series[&SeriesId(1)].record.refused.within(TODAY);
+    let spans: Vec<Span> = refused.map(|gap| gap.span).collect();
+    assert_eq!(spans, [Span { from: second, to: second + 30 }]);
 }
 
 #[test]
