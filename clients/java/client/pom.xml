@@ -14,6 +14,15 @@
 
   <build>
     <plugins>
+      <!-- The tests resolve host names from a file that they write. -->
+      <plugin>
+        <artifactId>maven-surefire-plugin</artifactId>
+        <configuration>
+          <systemPropertyVariables>
+            <jdk.net.hosts.file>${project.build.directory}/hosts</jdk.net.hosts.file>
+          </systemPropertyVariables>
+        </configuration>
+      </plugin>
       <!-- The other modules' tests use TestServer. -->
       <plugin>
         <artifactId>maven-jar-plugin</artifactId>

@@ -6,7 +6,9 @@ import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.security.GeneralSecurityException;
+import java.util.Objects;
 import java.util.function.Consumer;
+import java.util.function.Supplier;
 import javax.net.ssl.SSLContext;
 
 /**
@@ -21,17 +23,19 @@ final class Credentials {
 
   private final Path tokenFile;
   private final Path certificateDirectory;
+  private final Supplier<SSLContext> contexts;
   private String token;
   private SSLContext tls;
   private PemFiles loaded;
 
-  /** Reads the files, either of which may be null, and throws if a file is unusable. */
-  Credentials(String token, Path tokenFile, SSLContext tls, Path certificateDirectory) {
+  /** Reads the files, and throws if one is unusable. All arguments but the token may be null. */
+  Credentials(
+      String token, Path tokenFile, Supplier<SSLContext> contexts, Path certificateDirectory) {
     this.token = token;
     this.tokenFile = tokenFile;
-    this.tls = tls;
+    this.contexts = contexts;
     this.certificateDirectory = certificateDirectory;
-    usesTls = tls != null || certificateDirectory != null;
+    usesTls = contexts != null || certificateDirectory != null;
     reload(
         problem -> {
           throw new IllegalArgumentException(problem);
@@ -44,6 +48,13 @@ final class Credentials {
 
   /** Reads the files again. For a file that is unusable, the last valid value stays in use. */
   synchronized Snapshot reload(Consumer<String> onProblem) {
+    if (contexts != null) {
+      try {
+        tls = Objects.requireNonNull(contexts.get(), "the supplier returned null");
+      } catch (RuntimeException e) {
+        onProblem.accept("cannot get the SSL context: " + e);
+      }
+    }
     if (certificateDirectory != null) {
       try {
         PemFiles files = PemFiles.read(certificateDirectory);

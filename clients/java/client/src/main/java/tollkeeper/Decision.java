@@ -1,7 +1,11 @@
 package tollkeeper;
 
 import java.time.Duration;
+import java.util.Collections;
+import java.util.LinkedHashMap;
+import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Optional;
 
 /**
@@ -21,6 +25,11 @@ public final class Decision implements AutoCloseable {
     permit = summary().has(Protocol.PERMIT) ? new Permit(cluster, verdict.lease()) : null;
     reservation =
         summary().has(Protocol.RESERVATION) ? new Reservation(cluster, verdict.lease()) : null;
+  }
+
+  /** Returns a builder for unit tests. Unless changed, its decision allows the request. */
+  public static Builder builder() {
+    return new Builder();
   }
 
   /** Returns whether the request may proceed. */
@@ -107,5 +116,88 @@ public final class Decision implements AutoCloseable {
   /** Returns the id of the permit or reservation, or null. */
   String leaseId() {
     return verdict.lease() == null ? null : verdict.lease().id();
+  }
+
+  /** A builder for decisions in unit tests. These decisions have no permit or reservation. */
+  public static final class Builder {
+    private final Map<String, LimitState> limits = new LinkedHashMap<>();
+    private boolean allowed = true;
+    private boolean never;
+    private int flags;
+    private String binding;
+    private Duration wait = Duration.ZERO;
+    private String account = "";
+    private String tier = "";
+    private Reply reply;
+
+    private Builder() {}
+
+    /** Denies the request, in the name of a limit. */
+    public Builder deny(String limit, Duration retryAfter) {
+      allowed = false;
+      never = false;
+      binding = Objects.requireNonNull(limit, "limit");
+      wait = Objects.requireNonNull(retryAfter, "retryAfter");
+      return this;
+    }
+
+    /** Denies a request whose cost can never fit the limit. */
+    public Builder denyForever(String limit) {
+      deny(limit, Duration.ZERO);
+      never = true;
+      return this;
+    }
+
+    /** Allows the request after a delay. */
+    public Builder delay(Duration delay) {
+      allowed = true;
+      never = false;
+      wait = Objects.requireNonNull(delay, "delay");
+      return this;
+    }
+
+    /** Marks the decision as not exact. */
+    public Builder failedOpen() {
+      flags |= Protocol.FAILED_OPEN;
+      return this;
+    }
+
+    /** Adds the state of a limit. The first limit is the binding one, unless another denies. */
+    public Builder limit(String name, LimitState state) {
+      limits.put(Objects.requireNonNull(name, "name"), Objects.requireNonNull(state, "state"));
+      binding = Objects.requireNonNullElse(binding, name);
+      return this;
+    }
+
+    /** Sets the account. */
+    public Builder account(String account) {
+      this.account = Objects.requireNonNull(account, "account");
+      return this;
+    }
+
+    /** Sets the tier. */
+    public Builder tier(String tier) {
+      this.tier = Objects.requireNonNull(tier, "tier");
+      return this;
+    }
+
+    /** Sets the policy's response. The default is an empty response with status 200 or 429. */
+    public Builder reply(Reply reply) {
+      this.reply = Objects.requireNonNull(reply, "reply");
+      return this;
+    }
+
+    /** Returns the decision. */
+    public Decision build() {
+      return new Decision(
+          null,
+          new Responses.Verdict(
+              new Responses.Summary(flags, allowed, never, binding, 0, 0, 0, 0, wait),
+              Collections.unmodifiableMap(new LinkedHashMap<>(limits)),
+              reply != null ? reply : new Reply(allowed ? 200 : 429, List.of(), new byte[0]),
+              null,
+              account,
+              tier));
+    }
   }
 }

@@ -21,6 +21,10 @@ public final class HttpLimiter {
   private static final Pattern ADDRESS_SEPARATORS = Pattern.compile("[ \\t,;=\"\\[\\]]+");
   private static final List<String> PROXY_HEADERS =
       List.of("X-Forwarded-For", "Forwarded", "X-Real-IP");
+  private static final Pattern PRIVATE_ADDRESS =
+      Pattern.compile(
+          "(10|127|169\\.254|192\\.168|172\\.(1[6-9]|2\\d|3[01]))\\..*"
+              + "|f[cde]\\p{XDigit}{2}:.*|[0:]+1");
 
   /** A check of the current request. The earlier check may be null. */
   private record Check(
@@ -30,6 +34,9 @@ public final class HttpLimiter {
       Map<String, Long> costs,
       CompletableFuture<Admission> admission,
       Check earlier) {}
+
+  /** The inputs of a check besides its values and costs. */
+  private record Options(boolean canWait, boolean isBehindProxy, Login login) {}
 
   private final TollkeeperClient client;
   private final Cluster cluster;
@@ -62,7 +69,17 @@ public final class HttpLimiter {
     return cluster.await(start(request, attributes, costs), Admission::close);
   }
 
-  /** Does the same as {@link #admit}, without blocking. */
+  /** Checks an operation that is not an HTTP request, such as a method call. */
+  public Admission admit(Request request) {
+    return cluster.await(start(request), Admission::close);
+  }
+
+  /** Does the same as {@link #admit(Request)}, without blocking. */
+  public CompletableFuture<Admission> admitAsync(Request request) {
+    return cluster.publish(start(request), Admission::close);
+  }
+
+  /** Does the same as {@link #admit(IncomingRequest, Map, Map)}, without blocking. */
   public CompletableFuture<Admission> admitAsync(
       IncomingRequest request, Map<String, String> attributes, Map<String, Long> costs) {
     return cluster.publish(start(request, attributes, costs), Admission::close);
@@ -74,6 +91,14 @@ public final class HttpLimiter {
       admission.report(status);
       cluster.warnings.warn(Warnings.Topic.STATUS_ASSUMED, status + ", because " + reason);
     }
+  }
+
+  private CompletableFuture<Admission> start(Request request) {
+    if (client.isOff()) {
+      return CompletableFuture.completedFuture(Admission.unchecked());
+    }
+    Values values = new Values(request.attributes());
+    return check(values, request.costs(), new Options(request.canWait(), false, new Login()));
   }
 
   /** Reads everything from the request on the caller's thread, and starts the check. */
@@ -106,10 +131,11 @@ public final class HttpLimiter {
       Map<String, Long> costs) {
     Values values = new Values(attributes, parts(request), false);
     boolean isBehindProxy = ownAttributes.get("ip") == null && isBehindProxy(request, attributes);
+    Options options = new Options(true, isBehindProxy, Login.attachTo(request));
     String path = attributes.get("path");
     String asText = DotSegments.asText(path);
     if (asText.equals(path)) {
-      return check(values, costs, isBehindProxy);
+      return check(values, costs, options);
     }
     Values resolved =
         ownAttributes.get("path") == null ? values.with("path", request.resolvedPath()) : values;
@@ -120,24 +146,26 @@ public final class HttpLimiter {
                 check(
                     new Values(resolved.attributes(), resolved.parts(), mayHideLimit),
                     costs,
-                    isBehindProxy));
+                    options));
   }
 
   private CompletableFuture<Admission> check(
-      Values values, Map<String, Long> costs, boolean isBehindProxy) {
-    boolean canWait = delayed.incrementAndGet() <= delayedMax;
+      Values values, Map<String, Long> costs, Options options) {
+    boolean canWait = delayed.incrementAndGet() <= delayedMax && options.canWait();
     return api.decide(Protocol.CHECK, values, costs, canWait)
         .handle(
             (decision, failure) -> {
               Handle handle = api.handle();
-              if (isBehindProxy && handle != null && handle.slots().contains("ip")) {
+              if (options.isBehindProxy() && handle != null && handle.slots().contains("ip")) {
                 cluster.warnings.once(
                     "all callers behind a proxy share one counter: configure the framework to"
-                        + " trust the proxy, or return ip from the attributes callback");
+                        + " trust the proxy, or return ip from the attributes callback. In Spring"
+                        + " Boot on Tomcat, set server.forward-headers-strategy=native, because"
+                        + " the strategy \"framework\" lets callers choose their address");
               }
               IntConsumer reporter =
                   handle != null && handle.countsReports()
-                      ? status -> report(values, costs, status)
+                      ? status -> report(options.login().reportValues(values, status), costs)
                       : null;
               if (decision != null) {
                 decision.permit().ifPresent(Permit::keepAlive);
@@ -163,10 +191,8 @@ public final class HttpLimiter {
     return () -> ended.complete(null);
   }
 
-  private void report(Values values, Map<String, Long> costs, int status) {
-    cluster.warnings.onFailure(
-        api.report(values.with("status", Integer.toString(status)), costs),
-        Warnings.Topic.NOT_REPORTED);
+  private void report(Values values, Map<String, Long> costs) {
+    cluster.warnings.onFailure(api.report(values, costs), Warnings.Topic.NOT_REPORTED);
   }
 
   private static Map<String, String> attributes(IncomingRequest request, Map<String, String> own) {
@@ -241,6 +267,15 @@ public final class HttpLimiter {
         }
       }
     }
-    return isForwarded && ip != null;
+    return isForwarded && ip != null && !hasTomcatReplacedAddress(request, ip);
+  }
+
+  /**
+   * Tomcat removes the caller's address from X-Forwarded-For, so the headers cannot confirm it.
+   * Tomcat has used the header if entries remain, or if the address is not a proxy's private one.
+   */
+  private static boolean hasTomcatReplacedAddress(IncomingRequest request, String ip) {
+    return request.isFromTrustedProxy()
+        && !(request.headers("X-Forwarded-For").isEmpty() && PRIVATE_ADDRESS.matcher(ip).matches());
   }
 }

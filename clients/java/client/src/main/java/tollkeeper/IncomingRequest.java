@@ -4,6 +4,9 @@ import java.util.List;
 
 /** A web framework's request, as {@link HttpLimiter} reads it. */
 public interface IncomingRequest {
+  /** The servlet attribute that Tomcat sets if a trusted proxy sent the request. */
+  String TOMCAT_FORWARDED_ATTRIBUTE = "org.apache.tomcat.request.forwarded";
+
   /** Returns the HTTP method. */
   String method();
 
@@ -23,6 +26,11 @@ public interface IncomingRequest {
 
   /** Returns the caller's IP address, or null. */
   String remoteAddress();
+
+  /** Returns whether a trusted proxy sent the request, according to Tomcat's RemoteIpValve. */
+  default boolean isFromTrustedProxy() {
+    return Boolean.TRUE.equals(attribute(TOMCAT_FORWARDED_ATTRIBUTE));
+  }
 
   /** Returns all values of a header, with one character per byte. */
   List<String> headers(String name);

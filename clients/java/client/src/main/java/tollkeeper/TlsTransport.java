@@ -25,6 +25,7 @@ final class TlsTransport implements Transport {
   private ByteBuffer unsent = ByteBuffer.allocate(RECORD_BYTES_MAX);
 
   private boolean mayHaveRecord;
+  private boolean mustVerifyHost;
 
   /**
    * Creates a stream for an engine from {@link #startHandshake}. The predicate returns true if it
@@ -34,6 +35,7 @@ final class TlsTransport implements Transport {
     this.socket = socket;
     this.engine = engine;
     this.offload = offload;
+    mustVerifyHost = !HostNames.isVerifiedByJdk(engine.getPeerHost());
   }
 
   /** Creates an engine and generates its keys, which is too slow for the I/O thread. */
@@ -41,7 +43,8 @@ final class TlsTransport implements Transport {
     SSLEngine engine = context.createSSLEngine(address.host(), address.port());
     engine.setUseClientMode(true);
     SSLParameters parameters = engine.getSSLParameters();
-    parameters.setEndpointIdentificationAlgorithm("HTTPS");
+    parameters.setEndpointIdentificationAlgorithm(
+        HostNames.isVerifiedByJdk(address.host()) ? "HTTPS" : "");
     engine.setSSLParameters(parameters);
     engine.beginHandshake();
     return engine;
@@ -66,6 +69,9 @@ final class TlsTransport implements Transport {
       return false;
     }
     advanceHandshake();
+    if (into.position() > 0) {
+      verifyHost();
+    }
     mayHaveRecord = status == Status.OK && received.position() > 0;
     return mayHaveRecord;
   }
@@ -75,11 +81,20 @@ final class TlsTransport implements Transport {
     advanceHandshake();
     from.flip();
     while (from.hasRemaining() && engine.getHandshakeStatus() == HandshakeStatus.NOT_HANDSHAKING) {
+      verifyHost();
       wrap(from);
       advanceHandshake();
     }
     from.compact();
     return socket.write(unsent);
+  }
+
+  /** Verifies a name that the handshake has not verified, before any data is exchanged. */
+  private void verifyHost() throws SSLException {
+    if (mustVerifyHost) {
+      HostNames.verify(engine.getPeerHost(), engine.getSession());
+      mustVerifyHost = false;
+    }
   }
 
   private void advanceHandshake() throws IOException {

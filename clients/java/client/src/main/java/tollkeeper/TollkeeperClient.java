@@ -9,6 +9,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Executor;
 import java.util.concurrent.ForkJoinPool;
+import java.util.function.Supplier;
 import javax.net.ssl.SSLContext;
 
 /**
@@ -30,6 +31,12 @@ import javax.net.ssl.SSLContext;
  * future does not undo a charge, but releases the call's permit or cancels its reservation.
  */
 public final class TollkeeperClient implements AutoCloseable {
+  /**
+   * The system property with the address of a test server. Clients that are built while the
+   * property is set use that server, instead of their configured servers and credentials.
+   */
+  public static final String TEST_SERVER_PROPERTY = "tollkeeper.test-server";
+
   final Cluster cluster;
   final Settings settings;
 
@@ -240,7 +247,7 @@ public final class TollkeeperClient implements AutoCloseable {
   }
 
   private CompletableFuture<Integer> startReport(Request request, int status) {
-    return api().report(values(request).with("status", Integer.toString(status)), request.costs());
+    return api().report(values(request).withStatus(status), request.costs());
   }
 
   private CompletableFuture<Decision> startInline(Bucket bucket, String key, long cost) {
@@ -260,7 +267,7 @@ public final class TollkeeperClient implements AutoCloseable {
     private String token = "";
     private Path tokenFile;
     private Path certificates;
-    private SSLContext sslContext;
+    private Supplier<SSLContext> sslContext;
     private WhenUnavailable whenUnavailable = WhenUnavailable.ALLOW;
     private boolean preferLeader = true;
     private Executor executor = ForkJoinPool.commonPool();
@@ -328,7 +335,16 @@ public final class TollkeeperClient implements AutoCloseable {
 
     /** Enables TLS with your own context. The client always verifies the server's host name. */
     public Builder sslContext(SSLContext context) {
-      sslContext = Objects.requireNonNull(context, "context");
+      Objects.requireNonNull(context, "context");
+      return sslContextSupplier(() -> context);
+    }
+
+    /**
+     * Enables TLS with a context that may be replaced. The supplier is called for each new
+     * connection, and should return the same instance until the certificates change.
+     */
+    public Builder sslContextSupplier(Supplier<SSLContext> supplier) {
+      sslContext = Objects.requireNonNull(supplier, "supplier");
       return this;
     }
 
@@ -370,7 +386,9 @@ public final class TollkeeperClient implements AutoCloseable {
       }
       boolean isOff = parseOff(environment.getOrDefault("TOLLKEEPER_OFF", ""));
       // A test server replaces the configured servers, and needs no credentials.
-      String testServer = environment.getOrDefault("TOLLKEEPER_TEST_SERVER", "");
+      String testServer =
+          System.getProperty(
+              TEST_SERVER_PROPERTY, environment.getOrDefault("TOLLKEEPER_TEST_SERVER", ""));
       boolean isTest = !testServer.isEmpty();
       Settings settings =
           new Settings(

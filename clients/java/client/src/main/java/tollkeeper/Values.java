@@ -26,6 +26,10 @@ record Values(Map<String, String> attributes, Map<String, String> parts, boolean
     return new Values(changed, parts, pathMayHideLimit);
   }
 
+  Values withStatus(int status) {
+    return with("status", Integer.toString(status));
+  }
+
   /** Returns the encoded value of a slot, or null if there is none. */
   byte[] encode(String slot) {
     if (pathMayHideLimit && slot.equals("path")) {

@@ -103,6 +103,32 @@ class ConnectingTest {
     assertThrows(IllegalArgumentException.class, TollkeeperClient.builder().certs(stranger)::build);
   }
 
+  /** The JDK rejects these names, so the client verifies them itself. */
+  @Test
+  void hostNameMayHaveAnUnderscore() throws IOException {
+    String host = TestServer.newHost();
+    Files.writeString(
+        Path.of(System.getProperty("jdk.net.hosts.file")), host + " limits_1 limits_2\n");
+    for (String line :
+        List.of("ca", "node limits_1", "client shop", "ca --ca other", "client alien --ca other")) {
+      TestServer.run(directory, "cert " + line);
+    }
+    Path own = directory.resolve("shop");
+    String[] tls = {"--tls", directory.resolve("node").toString()};
+    try (TestServer server = TestServer.start(directory, host, POLICY, tls)) {
+      assertAccepted(server.client().servers("limits_1:7440").certs(own));
+      assertRejected(server.client().servers("limits_2:7440").certs(own));
+      Files.copy(
+          directory.resolve("alien/ca.crt"),
+          own.resolve("ca.crt"),
+          StandardCopyOption.REPLACE_EXISTING);
+      assertRejected(server.client().servers("limits_1:7440").certs(own));
+    }
+    assertTrue(HostNames.matches("A_b.example.", "*.Example"));
+    assertFalse(HostNames.matches("a_b.c.example", "*.example"));
+    assertFalse(HostNames.matches("a_b", "*"));
+  }
+
   @Test
   void serverWithoutTlsIsRejected() throws Exception {
     try (TestServer server = TestServer.start(directory, POLICY)) {

@@ -140,6 +140,11 @@ class ReportingResponse extends HttpServletResponseWrapper {
     }
   }
 
+  /** Returns the status of the error that an error page may replace, or 0. */
+  int deferredError() {
+    return deferredError;
+  }
+
   boolean hasUnreportedError() {
     return deferredError != 0 && awaitsReport();
   }

@@ -16,6 +16,7 @@ import java.util.Objects;
 import java.util.Set;
 import java.util.TreeSet;
 import java.util.concurrent.TimeUnit;
+import java.util.function.BiConsumer;
 import tollkeeper.Admission;
 import tollkeeper.Decision;
 import tollkeeper.HttpLimiter;
@@ -35,6 +36,7 @@ public final class TollkeeperFilter implements Filter {
 
   private final HttpLimiter limiter;
   private final ServletCallbacks callbacks;
+  private final BiConsumer<HttpServletRequest, HttpServletResponse> beforeDenial;
 
   /** Creates a filter that sends only the built-in attributes. */
   public TollkeeperFilter(TollkeeperClient client) {
@@ -48,8 +50,21 @@ public final class TollkeeperFilter implements Filter {
 
   /** Creates a filter that denies instead of delaying while {@code delayedMax} requests wait. */
   public TollkeeperFilter(TollkeeperClient client, ServletCallbacks callbacks, int delayedMax) {
+    this(client, callbacks, delayedMax, (request, response) -> {});
+  }
+
+  /**
+   * Creates a filter that calls {@code beforeDenial} before each response of its own, to add
+   * headers that later filters would have added, such as those of CORS.
+   */
+  public TollkeeperFilter(
+      TollkeeperClient client,
+      ServletCallbacks callbacks,
+      int delayedMax,
+      BiConsumer<HttpServletRequest, HttpServletResponse> beforeDenial) {
     this.limiter = new HttpLimiter(client, delayedMax);
     this.callbacks = Objects.requireNonNull(callbacks, "callbacks");
+    this.beforeDenial = Objects.requireNonNull(beforeDenial, "beforeDenial");
   }
 
   @Override
@@ -74,7 +89,9 @@ public final class TollkeeperFilter implements Filter {
             callbacks.costs(request));
     admission.decision().ifPresent(decision -> request.setAttribute(Decision.ATTRIBUTE, decision));
     if (!admission.allowed()) {
-      send(admission.denial(decision -> callbacks.onDenied(request, decision)), response);
+      Reply denial = admission.denial(decision -> callbacks.onDenied(request, decision));
+      beforeDenial.accept(request, response);
+      send(denial, response);
       return;
     }
     sleep(admission);
@@ -115,7 +132,8 @@ public final class TollkeeperFilter implements Filter {
     }
   }
 
-  private static void send(Reply reply, HttpServletResponse response) throws IOException {
+  /** Sends a reply, whose headers replace those with the same names. */
+  public static void send(Reply reply, HttpServletResponse response) throws IOException {
     response.setStatus(reply.status());
     Set<String> names = new TreeSet<>(String.CASE_INSENSITIVE_ORDER);
     for (Reply.Header header : reply.headers()) {

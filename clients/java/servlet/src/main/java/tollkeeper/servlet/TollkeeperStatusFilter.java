@@ -48,6 +48,26 @@ public final class TollkeeperStatusFilter implements Filter, ServletRequestListe
     }
   }
 
+  /**
+   * The response of an error page. If the page redirects a refused caller, the refusal is reported.
+   * Spring Security redirects a login without a CSRF token in this way, and a report of 302 would
+   * clear a lockout.
+   */
+  private static final class ErrorPageResponse extends ReportingResponse {
+    private final int error;
+
+    ErrorPageResponse(HttpServletResponse response, Reports reports) {
+      super(response, reports.admissions, false);
+      error = reports.response == null ? 0 : reports.response.deferredError();
+    }
+
+    @Override
+    void report(int status) {
+      boolean isRefusal = error == SC_UNAUTHORIZED || error == SC_FORBIDDEN;
+      super.report(isRefusal && status / 100 == 3 ? error : status);
+    }
+  }
+
   /** Creates the filter. */
   public TollkeeperStatusFilter() {}
 
@@ -86,7 +106,10 @@ public final class TollkeeperStatusFilter implements Filter, ServletRequestListe
       return;
     }
     boolean isFirstDispatch = request.getDispatcherType() == DispatcherType.REQUEST;
-    var reporting = new ReportingResponse(httpResponse, reports.admissions, isFirstDispatch);
+    ReportingResponse reporting =
+        isFirstDispatch
+            ? new ReportingResponse(httpResponse, reports.admissions, true)
+            : new ErrorPageResponse(httpResponse, reports);
     if (isFirstDispatch) {
       reports.response = reporting;
     } else if (request.getDispatcherType() == DispatcherType.ERROR) {
