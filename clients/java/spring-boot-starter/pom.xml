@@ -47,6 +47,11 @@
       <artifactId>spring-boot-starter-actuator</artifactId>
       <scope>provided</scope>
     </dependency>
+    <dependency>
+      <groupId>org.springframework.security</groupId>
+      <artifactId>spring-security-web</artifactId>
+      <scope>provided</scope>
+    </dependency>
     <!-- Spring Boot 4 has its health indicators in this module. -->
     <dependency>
       <groupId>org.springframework.boot</groupId>

@@ -133,7 +133,7 @@ public final class ReactiveLimiter {
         .forEach(header -> to.add(header.name(), header.value()));
   }
 
-  private static Mono<Void> send(Reply reply, ServerHttpResponse response) {
+  static Mono<Void> send(Reply reply, ServerHttpResponse response) {
     if (response.isCommitted()) {
       // A retry filter has resubmitted the request after its denial.
       return Mono.empty();

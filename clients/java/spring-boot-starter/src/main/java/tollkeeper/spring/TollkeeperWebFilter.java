@@ -15,16 +15,23 @@ import tollkeeper.Decision;
 public final class TollkeeperWebFilter implements WebFilter, Ordered {
   private final ReactiveLimiter limiter;
   private final int order;
+  private final ReactiveCors cors;
 
   /** Creates a filter with this order among the application's filters. */
   public TollkeeperWebFilter(ReactiveLimiter limiter, int order) {
+    this(limiter, order, null);
+  }
+
+  TollkeeperWebFilter(ReactiveLimiter limiter, int order, ReactiveCors cors) {
     this.limiter = limiter;
     this.order = order;
+    this.cors = cors;
   }
 
   @Override
   public Mono<Void> filter(ServerWebExchange exchange, WebFilterChain chain) {
-    return limiter.limit(exchange, () -> chain.filter(exchange), Admission::close);
+    WebFilterChain next = cors == null ? chain : cors.addHeadersUnlessCalled(exchange, chain);
+    return limiter.limit(exchange, () -> next.filter(exchange), Admission::close);
   }
 
   @Override
