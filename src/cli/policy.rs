@@ -120,7 +120,8 @@ pub(super) enum PolicyCommand {
     /// Exits 0 once the policy is in effect, 1 if --watch rolled it back, and 2 on an error.
     #[command(after_help = "Examples:
   tollkeeper policy apply media.toml --admin 127.0.0.1:7442
-  tollkeeper policy apply policies/ --strict --watch 2min")]
+  tollkeeper policy apply policies/ --strict --watch 2min
+  tollkeeper policy apply media.toml --replaces 7")]
     Apply(Apply),
     /// List the last 20 policies with their authors and times
     ///

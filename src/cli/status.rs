@@ -63,8 +63,8 @@ fn as_text(status: &Status) -> String {
 fn policy_lines(status: &Status) -> String {
     let policy = &status.policy;
     let age = format_duration(policy.age_seconds);
-    let mut text =
-        format!("policy       {} · version {} · {age} old\n", policy.origin, policy.version);
+    let origin = crate::admin::humanize::printable_label(&policy.origin);
+    let mut text = format!("policy       {origin} · version {} · {age} old\n", policy.version);
     if let Some(error) = &policy.last_error {
         let age = format_duration(error.age_seconds);
         text += &format!("             not in effect for {age}: {}\n", error.message);

@@ -4,6 +4,8 @@ use std::fmt::Write;
 
 use tollkeeper_policy::printable;
 
+pub use tollkeeper_service::operator::printable_label;
+
 const MICROSECOND: u64 = 1_000;
 const MILLISECOND: u64 = 1_000 * MICROSECOND;
 const SECOND: u64 = 1_000 * MILLISECOND;
@@ -116,10 +118,12 @@ pub fn table<const N: usize>(rows: &[[String; N]], numbers: &[usize]) -> String 
         let mut line = String::new();
         for (column, (cell, width)) in row.iter().zip(widths).enumerate() {
             let gap = if column == 0 { "" } else { "  " };
+            // A width in a format string panics above `u16::MAX`.
+            let padding = " ".repeat(width - chars(cell));
             let _ = if numbers.contains(&column) {
-                write!(line, "{gap}{cell:>width$}")
+                write!(line, "{gap}{padding}{cell}")
             } else {
-                write!(line, "{gap}{cell:<width$}")
+                write!(line, "{gap}{cell}{padding}")
             };
         }
         text.push_str(line.trim_end());
@@ -141,6 +145,12 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_table_can_have_a_cell_of_any_width() {
+        let rows = [["x".repeat(70_000), "1".to_owned()], ["y".to_owned(), "22".to_owned()]];
+        assert_eq!(table(&rows, &[1]).lines().map(str::len).collect::<Vec<_>>(), [70_004; 2]);
+    }
 
     #[test]
     fn durations_use_human_readable_units() {

@@ -227,6 +227,7 @@ impl Port for AdminPort {
         HttpRoute::get("/v1/policy/traffic", &policy::traffic).requires(Permissions::ADMIN),
         HttpRoute::change("/v1/policy/deletions", &deletions::deletions)
             .with_body_bytes_max(POLICY_BODY_BYTES_MAX),
+        HttpRoute::get("/v1/policy/outcomes", &policy::outcomes).requires(Permissions::ADMIN),
         HttpRoute::get("/v1/policy", &policy::policy).requires(Permissions::ADMIN),
         HttpRoute::change("/v1/policy", &policy::set_policy)
             .with_body_bytes_max(POLICY_BODY_BYTES_MAX),

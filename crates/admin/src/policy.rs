@@ -6,13 +6,14 @@ use tollkeeper_engine::time::UtcTime;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
 use tollkeeper_policy::{ChangeResult, format_time, version_text};
-use tollkeeper_service::observe::activity::ClusterResult;
+use tollkeeper_service::observe::activity::{ClusterResult, OutcomeComparison};
+use tollkeeper_service::operator::{WatchStatus, printable_label, shorten_label};
 use tollkeeper_service::{Author, PolicyMetadata, PolicySubmission, StoredPolicy, in_doubt_text};
 
 use super::AdminPort;
 use super::bodies::{
     ApplyPolicyRequest, PolicyApplied, PolicyFile, PolicyFiles, PolicyHistoryEntry,
-    PolicyHistoryReport, PolicyTrafficReport,
+    PolicyHistoryReport, PolicyOutcomesReport, PolicyTrafficReport,
 };
 use super::changes::change_response;
 use super::cluster::refusal_error;
@@ -49,7 +50,8 @@ pub(super) async fn history(port: &AdminPort, _: HttpRequest) -> HttpResult {
         version: version_text(stored.version),
         author: Some(stored.author.clone()).filter(|author| !author.is_empty()),
         applied_at: stored.applied_at_nanos.map(UtcTime::from_nanos).map(format_time),
-        origin: stored.origin.clone(),
+        origin: shorten_label(&stored.origin).into_owned(),
+        watch: stored.watch,
     };
     // Check first, because a disabled history does not number its changes.
     let disabled = port.service.policies().history_blocker();
@@ -63,12 +65,43 @@ pub(super) async fn traffic(port: &AdminPort, _: HttpRequest) -> HttpResult {
     Ok(respond_json(&PolicyTrafficReport { sequence, nodes: value, unresponsive }))
 }
 
+/// Responds with the outcomes of requests before and after the last policy change. Only the API that
+/// `?api=` names is reported by limit.
+pub(super) async fn outcomes(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    require_watches(port)?;
+    let api = request.parameter("api").unwrap_or_default();
+    let api = str::from_utf8(&api).map_err(|_| invalid_request("`api` must be UTF-8"))?;
+    let history = port.service.policies().history();
+    let mut versions = history.entries().rev().map(|stored| stored.version);
+    let (version, previous) = (versions.next().unwrap_or_default(), versions.next());
+
+    let ClusterResult { value: OutcomeComparison { before, after }, unresponsive } =
+        port.service.cluster_query().policy_outcomes(api, version, previous).await;
+    // Read again, so that a caller notices a change that has made the outcomes incomplete.
+    let history = port.service.policies().history();
+    let sequence = history.sequence();
+    let version = version_text(version);
+    Ok(respond_json(&PolicyOutcomesReport { sequence, version, before, after, unresponsive }))
+}
+
+fn require_watches(port: &AdminPort) -> Result<(), HttpError> {
+    let is_supported = port.service.policies().supports_watches();
+    is_supported.then_some(()).ok_or_else(|| refusal_error(WatchStatus::UNSUPPORTED.to_owned()))
+}
+
 pub(super) async fn set_policy(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let ApplyPolicyRequest { origin, files, who, replaces, delete_now } = deserialize(&request)?;
+    let ApplyPolicyRequest { origin, files, who, replaces, delete_now, watch } =
+        deserialize(&request)?;
+    if watch.is_some() {
+        require_watches(port)?;
+    }
     let texts = files.into_iter().map(|file| (file.name, file.text)).collect();
     let author = author_text(&request.author(), who.as_deref().unwrap_or_default());
-    let metadata = PolicyMetadata { author, replaces, delete_now };
-    let submission = PolicySubmission { origin: origin.clone(), texts, metadata };
+    let metadata = PolicyMetadata { author, replaces, delete_now, watch };
+    let submission =
+        PolicySubmission { origin: shorten_label(&origin).into_owned(), texts, metadata };
+    let watch = watch.map(|watch| format!(", watch {}", watch.name())).unwrap_or_default();
+    let origin = printable_label(&origin) + &watch;
 
     let origin = if delete_now { format!("{origin}, with --delete-now") } else { origin };
     let before = version_text(port.service.loaded().policy.version());

@@ -14,6 +14,7 @@ use tollkeeper_platform::metrics::export::MetricsPage;
 use tollkeeper_platform::metrics::process::ProcessStats;
 use tollkeeper_policy::{AttributeSlot, Rule, SlotUse, version_text};
 use tollkeeper_service::observe::activity::ApiAlarm;
+use tollkeeper_service::operator::shorten_label;
 use tollkeeper_service::{LoadedPolicy, RedisLimiter, Service, UnservedCause};
 
 use super::monitor::NodeMonitor;
@@ -227,7 +228,8 @@ fn write_durations(page: &mut MetricsPage, cells: &Cells) {
 
 fn write_policy(page: &mut MetricsPage, service: &Service, loaded: &LoadedPolicy) {
     let version = version_text(loaded.policy.version());
-    page.write_rows(&catalog::POLICY_INFO, [([&version, &loaded.origin], 1)]);
+    let origin = shorten_label(&loaded.origin).into_owned();
+    page.write_rows(&catalog::POLICY_INFO, [([&version, &origin], 1)]);
     let reloads = service.reloads();
     let results = [(["success"], reloads.succeeded()), (["failure"], reloads.failed())];
     page.write_rows(&catalog::POLICY_RELOADS, results);

@@ -7,6 +7,7 @@ use tollkeeper_engine::time::Nanos;
 use tollkeeper_engine::time::UtcTime;
 use tollkeeper_platform::metrics::cells::{OutcomeLabel, Protocol};
 use tollkeeper_policy::version_text;
+use tollkeeper_service::operator::printable_label;
 use tollkeeper_service::{LoadedPolicy, Service, default_limit_keys_max};
 
 use super::bodies::{
@@ -46,7 +47,7 @@ impl Status {
             starting: !monitor.is_serving.load(Ordering::Relaxed),
             draining: service.is_draining(),
             policy: PolicyStatus {
-                origin: service.policy_origin(),
+                origin: printable_label(&service.policy_origin()),
                 version: version_text(loaded.policy.version()),
                 age_seconds: (now.utc - loaded.loaded_at).get() as f64 / 1e9,
                 reloads: reloads.succeeded(),

@@ -178,7 +178,12 @@ impl AppliedPolicy {
         }
 
         let mut local_files = lock(&self.local_files);
-        service.policies().history().check(&metadata)?;
+        let mut history = service.policies().history();
+        history.check(&metadata)?;
+        if history.record_verdict(&files, &metadata) {
+            policy_history::publish(self.data(), service, &history);
+            return Ok(service.loaded().policy.version());
+        }
         let policy = service.memory().compile_policy(&files).map_err(ApplyError::Invalid)?;
         let version = policy.version();
         let origin = format!("{origin}, by `policy apply`");

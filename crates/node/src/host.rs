@@ -16,7 +16,9 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use tollkeeper_cluster::change::{Change, ChangeDecodeError, PolicyChange, PolicyStep};
-use tollkeeper_cluster::versions::{CORRECTIONS_APPLY_VERSION, apply_version_for_change};
+use tollkeeper_cluster::versions::{
+    CORRECTIONS_APPLY_VERSION, GRACE_PERIOD_APPLY_VERSION, apply_version_for_change,
+};
 use tollkeeper_cluster::{
     Audit, ChangeRefusal, Host, HostReason, LoadedRecords, RestoreError, SavedRecords,
     active_version, wire,
@@ -182,7 +184,7 @@ impl ServiceHost {
     fn apply_policy(
         &self,
         sources: PolicySources,
-        metadata: PolicyMetadata,
+        mut metadata: PolicyMetadata,
         now: Now,
     ) -> Result<ChangeResult, ChangeRefusal> {
         let mut history = PolicyHistory::default();
@@ -190,6 +192,11 @@ impl ServiceHost {
         if is_enabled {
             history = self.service.policies().history();
             history.check(&metadata).map_err(invalid_change)?;
+        }
+        metadata.watch.take_if(|_| active_version(self) < GRACE_PERIOD_APPLY_VERSION);
+        if history.record_verdict(&sources.texts, &metadata) {
+            self.service.policies().set_history(history);
+            return Ok(ChangeResult::Policy(sources.version()));
         }
         if self.sources().as_ref() == Some(&sources) {
             return Ok(ChangeResult::Policy(sources.version()));

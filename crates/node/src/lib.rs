@@ -69,6 +69,7 @@ use tollkeeper_engine::time::{Nanos, UtcTime};
 use tollkeeper_platform::clock::{self, Clock, ticks};
 use tollkeeper_platform::logging;
 use tollkeeper_protocol::client::text_file;
+use tollkeeper_service::operator::printable_label;
 use tollkeeper_service::{Core, LoadedPolicy, Service};
 
 use crate::config::Config;
@@ -381,7 +382,7 @@ fn ready_line(setup: &Setup<'_>, core: &Core, addresses: &str) -> String {
     format!(
         "tollkeeper {} ready · {addresses} · policy: {} · at most {} keys and {} · {}",
         env!("CARGO_PKG_VERSION"),
-        core.policy_origin(),
+        printable_label(&core.policy_origin()),
         setup.config.capacity.keys_max,
         setup.memory.describe(),
         tollkeeper_platform::build::DESCRIPTION,

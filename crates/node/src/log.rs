@@ -12,6 +12,7 @@ use tollkeeper_platform::logging;
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_policy::{Measure, Policy, diff, format_quota, printable_quoted, version_text};
 use tollkeeper_service::observe::activity::LOCAL_FALLBACK_MESSAGE;
+use tollkeeper_service::operator::printable_label;
 use tollkeeper_service::{
     AuditEntry, Author, Cause, Denial, DeniedBy, FULL_FOR, LogEvent, OutcomeCounts, Service,
     UnservedLine,
@@ -201,7 +202,7 @@ fn log_policy(service: &Service, old: &Policy, new: &Policy) {
         }
     }
 
-    let from = service.policy_origin();
+    let from = printable_label(&service.policy_origin());
     let [before, version] = [old, new].map(|policy| version_text(policy.version()));
     let limits = new.limits().len();
     let changes = changes.len();

@@ -56,12 +56,15 @@ pub(crate) fn restore(data: Option<&Path>, service: &Service) {
 pub(crate) fn record_active(data: Option<&Path>, service: &Service, metadata: PolicyMetadata) {
     let submission = PolicySources::from_loaded(&service.loaded()).into_submission(metadata);
     let mut history = service.policies().history();
-    if !history.record(submission, Some(clock::wall_now().as_nanos())) {
-        return;
+    if history.record(submission, Some(clock::wall_now().as_nanos())) {
+        publish(data, service, &history);
     }
+}
 
+/// Replaces and saves a standalone node's history. The caller must serialize policy changes.
+pub(crate) fn publish(data: Option<&Path>, service: &Service, history: &PolicyHistory) {
     service.policies().set_history(history.clone());
-    if let Some(Err(error)) = data.map(|data| write(data, &history)) {
+    if let Some(Err(error)) = data.map(|data| write(data, history)) {
         logging::warn!(
             error = error.to_string(),
             "cannot save the policy history; a restart may lose its latest entries"

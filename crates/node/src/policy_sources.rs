@@ -7,10 +7,15 @@ use tollkeeper_cluster::entry::POLICY_CHANGE_BYTES_MAX;
 use tollkeeper_engine::codec::{ByteReader, ByteWriter};
 use tollkeeper_engine::key::Seed;
 use tollkeeper_policy::{LoadErrors, Policy, Source};
+use tollkeeper_service::operator::WatchStatus;
 use tollkeeper_service::{LoadedPolicy, PolicyMetadata, PolicySubmission};
 
 /// A bit in the byte of flags that may end a policy change.
 const DELETE_NOW: u8 = 1;
+
+/// The next three bits of that byte have the [`WatchStatus`], or 0.
+const WATCH_SHIFT: u32 = 1;
+const WATCH_MASK: u8 = 0b111;
 
 /// The source files of a policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -72,7 +77,9 @@ impl PolicySources {
         if *metadata != PolicyMetadata::default() {
             files.write_bytes(metadata.author.as_bytes());
             files.write_u64s(metadata.replaces.as_slice());
-            files.extend(metadata.delete_now.then_some(DELETE_NOW));
+            let watch = metadata.watch.map_or(0, |watch| (watch as u8) << WATCH_SHIFT);
+            let flags = watch | if metadata.delete_now { DELETE_NOW } else { 0 };
+            files.extend((flags != 0).then_some(flags));
         }
         let change = PolicyChange { step, language, files: &files }.encode();
         let bytes = change.len() - (files.len() - source_bytes);
@@ -112,7 +119,9 @@ pub(crate) fn read_metadata(mut bytes: &[u8]) -> PolicyMetadata {
     // The flags alone are too short to be mistaken for a sequence number.
     let replaces = if bytes.len() >= size_of::<u64>() { bytes.read_u64() } else { None };
     let flags = bytes.read_u8().unwrap_or(0);
-    PolicyMetadata { author, replaces, delete_now: flags & DELETE_NOW != 0 }
+    let watch_code = (flags >> WATCH_SHIFT) & WATCH_MASK;
+    let watch = WatchStatus::ALL.into_iter().find(|watch| *watch as u8 == watch_code);
+    PolicyMetadata { author, replaces, delete_now: flags & DELETE_NOW != 0, watch }
 }
 
 pub(crate) fn read_text(bytes: &mut &[u8]) -> Option<String> {

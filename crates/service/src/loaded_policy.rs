@@ -1,9 +1,13 @@
 //! The policy in force, together with the operator records that requests are resolved against.
 
+pub(crate) mod outcome_sample;
+
 use std::sync::Arc;
 
 use tollkeeper_engine::time::{Now, UtcTime};
 use tollkeeper_policy::{Context, Handle, Identities, OverrideIndex, Policy, Principals};
+
+use outcome_sample::OutcomeSample;
 
 /// A compiled policy with its identities, principals and overrides.
 ///
@@ -20,6 +24,8 @@ pub struct LoadedPolicy {
     /// The known clients. A different `Arc` tells a connection that its permissions may have
     /// changed.
     pub principals: Arc<Principals>,
+    /// Empty until the policy is activated. Shared with the copies, like `policy`.
+    pub(crate) outcome_sample: OutcomeSample,
     overrides: OverrideIndex,
     /// Whether any limit of a handle has an override, indexed by `Handle::table_index`. Empty if
     /// there are no overrides.
@@ -35,6 +41,7 @@ impl LoadedPolicy {
             loaded_at,
             identities: Identities::default(),
             principals: Arc::default(),
+            outcome_sample: OutcomeSample::default(),
             overrides: OverrideIndex::default(),
             overridden: Vec::new(),
         }
@@ -65,6 +72,7 @@ impl LoadedPolicy {
             loaded_at: self.loaded_at,
             identities: self.identities.clone(),
             principals: Arc::clone(&self.principals),
+            outcome_sample: self.outcome_sample.clone(),
             overrides: self.overrides.clone(),
             overridden: self.overridden.clone(),
         }

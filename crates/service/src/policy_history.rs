@@ -6,10 +6,11 @@
 //!
 //! The last entry is the active policy. The `node` crate records and persists the entries.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tollkeeper_policy::Policy;
+use tollkeeper_policy::{Policy, printable};
 
 const ENTRIES_MAX: usize = 20;
 
@@ -18,6 +19,9 @@ const BYTES_MAX: usize = 4 << 20;
 
 /// The active policy and the target of a rollback.
 const ENTRIES_MIN: usize = 2;
+
+/// A longer author or origin is shortened.
+const LABEL_BYTES_MAX: usize = 512;
 
 /// A request to activate a policy.
 #[derive(Clone, Debug)]
@@ -36,8 +40,41 @@ pub struct PolicyMetadata {
     pub author: String,
     /// The sequence number that the active policy must have.
     pub replaces: Option<u64>,
+    /// What the history records about a watch.
+    pub watch: Option<WatchStatus>,
     /// Whether the change ends the grace period of each shorter `keep`.
     pub delete_now: bool,
+}
+
+/// The state of a `policy apply --watch`. The names are part of the data format and the admin API,
+/// and the discriminants are stored in the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WatchStatus {
+    /// The watch is running, or ended without a verdict.
+    Pending = 1,
+    Passed = 2,
+    Inconclusive = 3,
+    /// In a change, this is the verdict on the policy that the change replaces.
+    RolledBack = 4,
+}
+
+impl WatchStatus {
+    pub const ALL: [Self; 4] = [Self::Pending, Self::Passed, Self::Inconclusive, Self::RolledBack];
+
+    /// The message if a cluster cannot record watches yet. The CLI recognizes it, so it must not
+    /// change.
+    pub const UNSUPPORTED: &'static str =
+        "watches are sampled and recorded only once all nodes are upgraded";
+
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Pending => "pending",
+            Self::Passed => "passed",
+            Self::Inconclusive => "inconclusive",
+            Self::RolledBack => "rolled_back",
+        }
+    }
 }
 
 /// One entry of the history. The field names are part of the data format.
@@ -52,6 +89,9 @@ pub struct StoredPolicy {
     pub origin: String,
     /// The name and text of each file.
     pub texts: Vec<(String, String)>,
+    /// `None` if the policy was applied without a watch. Older releases ignore the field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub watch: Option<WatchStatus>,
 }
 
 /// A change named a sequence number that is not the active policy's.
@@ -111,7 +151,7 @@ impl PolicyHistory {
     /// The text of the last entry is not appended again, so that a deployment that applies the same
     /// file repeatedly does not evict the earlier policies.
     pub fn record(&mut self, submission: PolicySubmission, applied_at_nanos: Option<u64>) -> bool {
-        let PolicySubmission { origin, texts, metadata: PolicyMetadata { author, .. } } =
+        let PolicySubmission { origin, texts, metadata: PolicyMetadata { author, watch, .. } } =
             submission;
         let version = version_of(&texts);
         if self.0.last().is_some_and(|last| last.version == version) {
@@ -119,12 +159,41 @@ impl PolicyHistory {
         }
 
         let sequence = self.sequence().saturating_add(1);
-        let entry = StoredPolicy { sequence, version, author, applied_at_nanos, origin, texts };
+        if watch == Some(WatchStatus::RolledBack) {
+            self.set_watch(WatchStatus::RolledBack);
+        }
+        let watch = watch.filter(|watch| *watch == WatchStatus::Pending);
+        let entry =
+            StoredPolicy { sequence, version, author, applied_at_nanos, origin, texts, watch };
         self.0.push(Arc::new(entry));
         while self.0.len() > ENTRIES_MAX || self.0.len() > ENTRIES_MIN && self.bytes() > BYTES_MAX {
             self.0.remove(0);
         }
         true
+    }
+
+    /// Records the verdict if a change only reports that the active policy stays, and returns
+    /// whether it does. The caller must then activate nothing.
+    pub fn record_verdict(
+        &mut self,
+        texts: &[(String, String)],
+        metadata: &PolicyMetadata,
+    ) -> bool {
+        let Some(verdict @ (WatchStatus::Passed | WatchStatus::Inconclusive)) = metadata.watch
+        else {
+            return false;
+        };
+        let is_active = self.0.last().is_some_and(|last| last.version == version_of(texts));
+        if is_active {
+            self.set_watch(verdict);
+        }
+        is_active
+    }
+
+    fn set_watch(&mut self, watch: WatchStatus) {
+        if let Some(last) = self.0.last_mut() {
+            Arc::make_mut(last).watch = Some(watch);
+        }
     }
 
     fn bytes(&self) -> usize {
@@ -134,6 +203,22 @@ impl PolicyHistory {
         };
         self.entries().map(entry_bytes).sum()
     }
+}
+
+/// Shortens an author or an origin by omitting its middle. Both ends of a path are informative.
+pub fn shorten_label(text: &str) -> Cow<'_, str> {
+    if text.len() <= LABEL_BYTES_MAX {
+        return Cow::Borrowed(text);
+    }
+    let kept = (LABEL_BYTES_MAX - '…'.len_utf8()) / 2;
+    let start = &text[..text.floor_char_boundary(kept)];
+    let end = &text[text.ceil_char_boundary(text.len() - kept)..];
+    Cow::Owned(format!("{start}…{end}"))
+}
+
+/// Escapes and shortens an author or an origin for display. Older releases store any length.
+pub fn printable_label(text: &str) -> String {
+    shorten_label(&printable(text)).into_owned()
 }
 
 fn version_of(texts: &[(String, String)]) -> u64 {
@@ -179,6 +264,36 @@ mod tests {
         let check = |replaces| history.check(&PolicyMetadata { replaces, ..Default::default() });
         assert_eq!([None, Some(3)].map(check), [Ok(()); 2]);
         assert_eq!(check(Some(1)), Err(PolicyConflict { active: 3, expected: 1 }));
+    }
+
+    #[test]
+    fn a_verdict_is_recorded_with_the_policy_that_was_watched() {
+        use WatchStatus::{Passed, Pending, RolledBack};
+        let mut history = history(["a".to_owned()]);
+        let steps =
+            [("b", Pending), ("b", Passed), ("c", Pending), ("b", RolledBack), ("d", Passed)];
+        for (text, watch) in steps {
+            let texts = vec![("p.toml".to_owned(), text.to_owned())];
+            let metadata = PolicyMetadata { watch: Some(watch), ..Default::default() };
+            if !history.record_verdict(&texts, &metadata) {
+                history.record(PolicySubmission { origin: String::new(), texts, metadata }, None);
+            }
+        }
+        let watches: Vec<_> = history.entries().map(|entry| entry.watch).collect();
+        assert_eq!(watches, [None, Some(Passed), Some(RolledBack), None, None]);
+    }
+
+    #[test]
+    fn a_label_is_one_short_line_with_both_ends_of_the_text() {
+        assert_eq!(printable_label("a\nb"), r"a\u000ab");
+        for filler in ["x", "é", "東", "🙂", "\n"] {
+            for count in [100, 255, 256, 510, 511, 70_000] {
+                let label = printable_label(&format!("<{}>", filler.repeat(count)));
+                assert!(label.len() <= LABEL_BYTES_MAX && !label.contains('\n'), "{label}");
+                assert!(label.starts_with('<') && label.ends_with('>'), "{label}");
+                assert_eq!(printable_label(&label), label);
+            }
+        }
     }
 
     #[test]

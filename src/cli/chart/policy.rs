@@ -62,7 +62,7 @@ pub(super) fn replace(revision: &Revision, keeps_applied: bool) -> Result<(), Ch
         return Ok(());
     }
 
-    let origin = in_force.origin;
+    let origin = crate::admin::humanize::printable_label(&in_force.origin);
     if keeps_applied && !VALUES_ORIGIN_PREFIXES.iter().any(|start| origin.starts_with(start)) {
         warn(&format!("the policy from {origin} stays in force until the value `policy` changes"));
         return Ok(());

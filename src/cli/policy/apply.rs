@@ -2,7 +2,8 @@
 //!
 //! Both commands read the running policy, print what changes, and submit the new policy with the
 //! sequence number that they read. If another change came first, the server refuses. `rollback`
-//! then fails, because its target may no longer be right. `apply` warns and starts again.
+//! then fails, because its target may no longer be right. `apply` warns and starts again, unless
+//! `--replaces` names the policy to replace.
 //!
 //! Functions that return an `ExitCode` as their error have already printed the error.
 
@@ -17,8 +18,9 @@ use serde_json::{Map, Value, json};
 
 use crate::admin::bodies::{
     ApplyPolicyRequest, POLICY_BODY_BYTES_MAX, PolicyApplied, PolicyConflict, PolicyFile,
-    PolicyHistoryReport,
+    PolicyHistoryEntry, PolicyHistoryReport, WatchStatus,
 };
+use crate::admin::humanize::printable_label;
 use crate::cli::http::{AdminClient, AdminError, AdminResult};
 use crate::cli::{CommandResult, fail, parse_duration_arg, succeed, warn};
 use crate::policy::{Policy, version_text};
@@ -27,7 +29,10 @@ use super::irreversible::Deletions;
 use super::loading::{DUMMY_SEED, load_with_files};
 use super::output::{print_warning, print_warnings};
 use super::preview::Preview;
-use super::stored::{compile_files, entry_text, read_files, read_history, read_old_files, select};
+use super::stored::{
+    ROLLBACK_ORIGIN, compile_files, entry_text, is_named, read_files, read_history, read_old_files,
+    select, warn_if_rolled_back,
+};
 use super::watch::{Watch, WatchOutcome, read_traffic};
 
 /// The timeout for an unresponsive node. Compiling the policy may take longer.
@@ -39,9 +44,6 @@ const CONFLICTS_MAX: usize = 20;
 /// The attempts of an automatic rollback. Together they outlast an election.
 const ROLLBACK_ATTEMPTS_MAX: usize = 5;
 const ROLLBACK_RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// The start of a rollback's origin, by which a later `rollback` recognizes one.
-const ROLLBACK_ORIGIN: &str = "rollback to policy";
 
 const COUNTERS_NOTICE: &str = "if a newer policy has reset a limit's counters, the usage since then is \
     not restored, and only keys without an unexpired earlier counter start with a full quota";
@@ -60,10 +62,13 @@ pub(in crate::cli) struct Apply {
     /// With --strict, confirm that replacing an attribute with a similar one is intended
     #[arg(long)]
     confirm_rename: bool,
-    /// Watch the traffic for this long, and roll back if the share of denials or errors rises by
-    /// more than 5 percentage points
+    /// Watch the traffic for this long, and roll back if the change harms callers. Repeating the
+    /// command resumes an interrupted watch
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_arg)]
     watch: Option<Duration>,
+    /// Refuse unless the running policy has this number or version from `tollkeeper policy history`
+    #[arg(long, value_name = "NUMBER|VERSION")]
+    replaces: Option<String>,
     /// Delete the usage totals that are older than `keep` now, instead of seven days after `keep`
     /// was shortened. Also works with the running policy
     #[arg(long, conflicts_with = "watch")]
@@ -99,6 +104,15 @@ struct RunningPolicy {
     disabled: Option<String>,
     /// Empty if a new cluster has no policy yet, or if the server cannot return its policy.
     files: Vec<PolicyFile>,
+    /// Newest first. Empty if the server records no changes.
+    history: Vec<PolicyHistoryEntry>,
+}
+
+/// A watch, and the policy that it rolls back to.
+struct GuardedChange {
+    watch: Watch,
+    previous: u64,
+    previous_files: Vec<PolicyFile>,
 }
 
 /// The fields of the `--json` output, other than the server's.
@@ -129,6 +143,9 @@ impl Apply {
     fn attempt(&self, policy: &Policy, files: &[PolicyFile]) -> Result<Option<ExitCode>, ExitCode> {
         let client = &self.client;
         let running = RunningPolicy::read(&client.node)?;
+        let version = version_text(policy.version());
+        self.check_replaces(&running, &version)?;
+        warn_if_rolled_back(&running.history, &version);
         let old = running.compile();
         let preview = old
             .as_ref()
@@ -142,26 +159,36 @@ impl Apply {
         if let Some(preview) = preview.as_ref().filter(|_| self.strict && !self.confirm_rename) {
             check_renames(preview, &client.node)?;
         }
-        let is_unchanged = old.as_ref().is_some_and(|old| old.version() == policy.version());
-        let watch = self.prepare_watch(&running, preview.as_ref())?.filter(|_| !is_unchanged);
+        let guarded = self.prepare_watch(&running, old.as_ref(), policy)?;
         if let Some(reason) = &running.disabled {
             client.print_progress(&format!("`policy rollback` cannot undo this change: {reason}"));
         }
 
+        let is_recorded = guarded.as_ref().is_some_and(|guarded| guarded.watch.is_recorded());
         let submit = |replaces: Option<u64>| {
-            let request = client.request(self.path.display().to_string(), files, replaces);
-            client.submit(&ApplyPolicyRequest { delete_now, ..request })
+            let watch = is_recorded.then_some(WatchStatus::Pending);
+            client.submit(&ApplyPolicyRequest {
+                delete_now,
+                watch,
+                ..self.request(files, replaces)
+            })
         };
         let mut answer = submit(running.sequence);
         // At the end of an upgrade, a follower can offer the history before the leader starts it.
-        if watch.is_none() && answer.as_ref().is_err_and(lacks_history) {
+        let needs_history = guarded.is_some() || self.replaces.is_some();
+        if !needs_history && answer.as_ref().is_err_and(lacks_history) {
             client.print_progress("`policy rollback` cannot undo this change: there is no history");
             answer = submit(None);
         }
         let (applied, json) = match answer {
             Ok(answer) => answer,
             Err(error) if is_conflict(&error) => {
-                print_warning(&format!("{}; replacing that one instead", client.conflict_text()));
+                if self.replaces.is_none() {
+                    print_warning(&format!(
+                        "{}; replacing that one instead",
+                        client.conflict_text()
+                    ));
+                }
                 return Ok(None);
             }
             Err(error) => return Err(error.print(&client.node)),
@@ -169,10 +196,10 @@ impl Apply {
         client.print_applied(&applied);
 
         let mut code = ExitCode::SUCCESS;
-        if let Some((watch, previous)) = watch.zip(running.sequence) {
-            client.print_progress(&watch.announcement());
-            let outcome = watch.run(&client.node, &applied.version, previous + 1);
-            let (name, watch_code) = self.conclude(outcome, &running, previous);
+        if let Some(mut guarded) = guarded {
+            client.print_progress(&guarded.watch.announcement());
+            let outcome = guarded.watch.run(&client.node, &applied.version, guarded.previous + 1);
+            let (name, watch_code) = self.conclude(outcome, &guarded, files);
             fields.insert("watch".to_owned(), name.into());
             code = watch_code;
         } else if self.watch.is_some() {
@@ -182,49 +209,103 @@ impl Apply {
         Ok(Some(code))
     }
 
-    /// Measures the traffic before the change. Fails if the change could not be rolled back.
+    fn request(&self, files: &[PolicyFile], replaces: Option<u64>) -> ApplyPolicyRequest {
+        self.client.request(self.path.display().to_string(), files, replaces)
+    }
+
+    /// Fails if `--replaces` names another policy than the running one. A repeat of a command that
+    /// has already applied the policy with `version` succeeds.
+    fn check_replaces(&self, running: &RunningPolicy, version: &str) -> Result<(), ExitCode> {
+        let Some(selector) = &self.replaces else { return Ok(()) };
+        match &running.history[..] {
+            [entry, ..] if is_named(entry, selector) => Ok(()),
+            [entry, previous, ..] if entry.version == version && is_named(previous, selector) => {
+                Ok(())
+            }
+            [entry, ..] => Err(refuse(&format!(
+                "--replaces names `{}`, but the running policy has version {} ({}, from {})",
+                printable_label(selector),
+                entry.version,
+                entry_text(entry),
+                printable_label(&entry.origin)
+            ))),
+            [] => Err(refuse(&format!(
+                "--replaces cannot be checked: {}",
+                running.disabled.as_deref().unwrap_or("no policy is running")
+            ))),
+        }
+    }
+
+    /// Prepares to watch the change from `old` to `new`, or to resume the watch of `new`. Fails if
+    /// the change could not be rolled back.
     fn prepare_watch(
         &self,
         running: &RunningPolicy,
-        preview: Option<&Preview<'_>>,
-    ) -> Result<Option<Watch>, ExitCode> {
+        old: Option<&Policy>,
+        new: &Policy,
+    ) -> Result<Option<GuardedChange>, ExitCode> {
         let Some(duration) = self.watch else { return Ok(None) };
         let impossible = |reason: &str| refuse(&format!("--watch could not roll back: {reason}"));
         if let Some(reason) = &running.disabled {
             return Err(impossible(reason));
         }
-        let (preview, sequence) = preview
-            .zip(running.sequence)
-            .ok_or_else(|| impossible("there is no usable earlier policy"))?;
-        let rollback = self.client.rollback_request(sequence, &running.files, sequence + 1);
-        if json!(rollback).to_string().len() > POLICY_BODY_BYTES_MAX {
-            return Err(impossible("the running policy is too large for the admin API"));
+        let no_target = || impossible("there is no usable earlier policy");
+        let (mut old, mut previous) = old.zip(running.sequence).ok_or_else(no_target)?;
+        let mut previous_files = running.files.clone();
+        let node = &self.client.node;
+        let resumed;
+        if old.version() == new.version() {
+            if running.history.first().and_then(|entry| entry.watch) != Some(WatchStatus::Pending) {
+                return Ok(None);
+            }
+            self.client.print_progress(&format!("resuming the watch of policy {previous}"));
+            previous = running.history.get(1).ok_or_else(no_target)?.sequence;
+            previous_files = read_files(node, Some(previous))?;
+            resumed = compile_files(&previous_files).map_err(|_| no_target())?;
+            old = &resumed;
         }
 
-        let node = &self.client.node;
-        let traffic = read_traffic(node).map_err(|error| error.print(node))?;
-        Ok(Some(Watch::new(duration, &traffic, preview)))
+        let watch = Watch::new(duration, node, old, new).map_err(|error| error.print(node))?;
+        if running.sequence != Some(previous) && !watch.is_recorded() {
+            return Err(refuse("the watch cannot be resumed until all nodes are upgraded"));
+        }
+        let guarded = GuardedChange { watch, previous, previous_files };
+        let rollback = self.client.watch_rollback_request(&guarded);
+        if json!(rollback).to_string().len() > POLICY_BODY_BYTES_MAX {
+            return Err(impossible("the earlier policy is too large for the admin API"));
+        }
+        Ok(Some(guarded))
     }
 
     /// Acts on the outcome of a watch, and returns the outcome's name in JSON and the exit code.
     fn conclude(
         &self,
         outcome: WatchOutcome,
-        running: &RunningPolicy,
-        previous: u64,
+        guarded: &GuardedChange,
+        files: &[PolicyFile],
     ) -> (&'static str, ExitCode) {
         let client = &self.client;
+        let previous = guarded.previous;
+        let keep = |verdict: WatchStatus| {
+            let request = self.request(files, Some(previous + 1));
+            let request = ApplyPolicyRequest { watch: Some(verdict), ..request };
+            if guarded.watch.is_recorded()
+                && let Err(error) = client.submit(&request)
+            {
+                error.print(&client.node);
+                print_warning("the history may lack this verdict");
+            }
+            (verdict.name(), ExitCode::SUCCESS)
+        };
         let undo = format!("`tollkeeper policy rollback {previous}` restores the earlier policy");
         match outcome {
             WatchOutcome::Passed(summary) => {
                 client.print_progress(&format!("keeping the policy: {summary}"));
-                ("passed", ExitCode::SUCCESS)
+                keep(WatchStatus::Passed)
             }
             WatchOutcome::Inconclusive(reason) => {
-                print_warning(&format!(
-                    "too little traffic to judge: {reason}; keeping the policy"
-                ));
-                ("inconclusive", ExitCode::SUCCESS)
+                print_warning(&format!("{reason}; keeping the policy"));
+                keep(WatchStatus::Inconclusive)
             }
             WatchOutcome::Superseded => {
                 ("superseded", fail(&format!("stopped watching: {}", client.conflict_text())))
@@ -234,7 +315,7 @@ impl Apply {
             }
             WatchOutcome::Failed(evidence) => {
                 warn(&format!("rolling back, because {evidence}; {COUNTERS_NOTICE}"));
-                match client.roll_back_with_retries(previous, &running.files) {
+                match client.roll_back_with_retries(guarded) {
                     Ok(()) => {
                         client.print_progress(&format!("rolled back to policy {previous}"));
                         ("rolled_back", ExitCode::from(EXIT_ROLLED_BACK))
@@ -274,6 +355,7 @@ impl Rollback {
         let files = read_files(node, Some(target.sequence))?;
         let policy = compile_files(&files).map_err(|error| error.print())?;
         print_warnings(&policy);
+        warn_if_rolled_back(&history.policies, &target.version);
         if let Some(problem) = apply_warning(&policy) {
             print_warning(&problem);
         }
@@ -301,7 +383,8 @@ impl RunningPolicy {
             Ok((history, _)) => Self::from_history(&history, node),
             // An older server still applies policies. Any other cause also fails the next request.
             Err(AdminError::Refused(reason)) => {
-                Ok(Self { sequence: None, disabled: Some(reason), files: read_old_files(node)? })
+                let files = read_old_files(node)?;
+                Ok(Self { sequence: None, disabled: Some(reason), files, history: Vec::new() })
             }
             Err(error) => Err(error.print(node)),
         }
@@ -310,10 +393,11 @@ impl RunningPolicy {
     fn from_history(history: &PolicyHistoryReport, node: &AdminClient) -> Result<Self, ExitCode> {
         let disabled = history.disabled.clone();
         let Some(running) = history.policies.first() else {
-            return Ok(Self { sequence: None, disabled, files: Vec::new() });
+            return Ok(Self { sequence: None, disabled, files: Vec::new(), history: Vec::new() });
         };
         let sequence = Some(running.sequence).filter(|_| disabled.is_none());
-        Ok(Self { sequence, disabled, files: read_files(node, sequence)? })
+        let history = sequence.map(|_| history.policies.clone()).unwrap_or_default();
+        Ok(Self { sequence, disabled, files: read_files(node, sequence)?, history })
     }
 
     /// Returns `None` if there is no policy, or only a newer release can compile it.
@@ -339,7 +423,14 @@ impl PolicyClient {
         // A server without a history may not know the field.
         let who = self.who.to_string_lossy().into_owned();
         let who = Some(who).filter(|who| replaces.is_some() && !who.is_empty());
-        ApplyPolicyRequest { origin, files: files.to_vec(), who, replaces, delete_now: false }
+        ApplyPolicyRequest {
+            origin,
+            files: files.to_vec(),
+            who,
+            replaces,
+            delete_now: false,
+            watch: None,
+        }
     }
 
     fn rollback_request(
@@ -351,19 +442,24 @@ impl PolicyClient {
         self.request(format!("{ROLLBACK_ORIGIN} {target}"), files, Some(replaces))
     }
 
+    fn watch_rollback_request(&self, guarded: &GuardedChange) -> ApplyPolicyRequest {
+        let GuardedChange { watch, previous, previous_files } = guarded;
+        let request = self.rollback_request(*previous, previous_files, previous + 1);
+        ApplyPolicyRequest {
+            watch: watch.is_recorded().then_some(WatchStatus::RolledBack),
+            ..request
+        }
+    }
+
     fn submit(&self, request: &ApplyPolicyRequest) -> AdminResult<PolicyApplied> {
         self.node.post_with_timeout("/v1/policy", request, APPLY_IDLE_TIMEOUT)
     }
 
-    /// Replaces the successor of the policy `previous` with that policy's `files`. The precondition
-    /// makes a retry safe.
-    fn roll_back_with_retries(
-        &self,
-        previous: u64,
-        files: &[PolicyFile],
-    ) -> Result<(), AdminError> {
-        let request = self.rollback_request(previous, files, previous + 1);
-        let version = version_text(Policy::version_of(files.iter().map(|file| &*file.text)));
+    /// Replaces the watched policy with the previous one. The precondition makes a retry safe.
+    fn roll_back_with_retries(&self, guarded: &GuardedChange) -> Result<(), AdminError> {
+        let request = self.watch_rollback_request(guarded);
+        let texts = request.files.iter().map(|file| &*file.text);
+        let version = version_text(Policy::version_of(texts));
         let mut attempts = 1;
         loop {
             let Err(error) = self.submit(&request) else { return Ok(()) };
@@ -386,7 +482,9 @@ impl PolicyClient {
     fn conflict_text(&self) -> String {
         let history = read_history(&self.node).ok();
         let running = history.as_ref().and_then(|(history, _)| history.policies.first());
-        let which = running.map(|entry| format!(" ({}, from {})", entry_text(entry), entry.origin));
+        let which = running.map(|entry| {
+            format!(" ({}, from {})", entry_text(entry), printable_label(&entry.origin))
+        });
         format!("the policy has changed in the meantime{}", which.unwrap_or_default())
     }
 

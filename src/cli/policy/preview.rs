@@ -104,21 +104,6 @@ impl<'p> Preview<'p> {
             rename_text(renamed)
         ))
     }
-
-    /// Returns whether callers may name an API or class that only the old policy has.
-    pub(super) fn removes_handles(&self) -> bool {
-        let mut handles = self.old.handles().iter();
-        handles.any(|handle| self.new.find_handle(handle.api(), handle.class()).is_none())
-    }
-
-    /// Returns the APIs that both policies have and that differ.
-    pub(super) fn changed_apis(&self) -> Vec<String> {
-        let is_changed = |api: &&str| {
-            self.old.find_handle(api, None).is_some()
-                && self.changes.iter().any(|change| change.api == *api)
-        };
-        self.new.apis().filter(is_changed).map(str::to_owned).collect()
-    }
 }
 
 fn rename_text(renamed: &RenamedAttribute) -> String {

@@ -5,15 +5,22 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use crate::admin::bodies::{PolicyFile, PolicyFiles, PolicyHistoryEntry, PolicyHistoryReport};
+use crate::admin::bodies::{
+    PolicyFile, PolicyFiles, PolicyHistoryEntry, PolicyHistoryReport, WatchStatus,
+};
+use crate::admin::humanize::printable_label;
 use crate::cli::http::{AdminClient, AdminError, AdminResult};
 use crate::cli::text::{or_dash, table};
 use crate::cli::{fail, warn};
 use crate::policy::{Policy, Source};
 
 use super::loading::{PolicyError, compile, load};
+use super::output::print_warning;
 
 pub(super) const RUNNING: &str = "running";
+
+/// The start of a rollback's origin, by which later commands recognize one.
+pub(super) const ROLLBACK_ORIGIN: &str = "rollback to policy";
 
 /// How a server's error message starts if the server does not have a route.
 pub(super) const UNKNOWN_PATH: &str = "there is no path";
@@ -40,11 +47,23 @@ pub(super) fn print_history(node: &AdminClient) -> ExitCode {
             warn(&format!("policy changes are not recorded yet: {reason}"));
         }
 
-        let mut rows = vec![["NUMBER", "VERSION", "APPLIED", "AUTHOR", "ORIGIN"].map(String::from)];
+        let has_watches = policies.iter().any(|entry| entry.watch.is_some());
+        let watch_title = if has_watches { "WATCH" } else { "" };
+        let titles = ["NUMBER", "VERSION", "APPLIED", "AUTHOR", "ORIGIN", watch_title];
+        let mut rows = vec![titles.map(String::from)];
         for (position, entry) in policies.into_iter().enumerate() {
-            let PolicyHistoryEntry { sequence, version, author, applied_at, origin } = entry;
+            let PolicyHistoryEntry { sequence, version, author, applied_at, origin, watch } = entry;
             let number = format!("{sequence}{}", if position == 0 { " (running)" } else { "" });
-            rows.push([number, version, or_dash(applied_at), or_dash(author), origin]);
+            let author = or_dash(author.as_deref().map(printable_label));
+            let watch = watch.map_or("", WatchStatus::name).replace('_', " ");
+            rows.push([
+                number,
+                version,
+                or_dash(applied_at),
+                author,
+                printable_label(&origin),
+                watch,
+            ]);
         }
         table(&rows, &[])
     })
@@ -52,9 +71,37 @@ pub(super) fn print_history(node: &AdminClient) -> ExitCode {
 
 /// Describes an entry, as in `policy 3, applied by ada at 2027-01-02T14:03:00Z`.
 pub(super) fn entry_text(entry: &PolicyHistoryEntry) -> String {
-    let by = entry.author.as_ref().map_or(String::new(), |author| format!(" by {author}"));
+    let author = entry.author.as_deref().map(printable_label);
+    let by = author.map_or(String::new(), |author| format!(" by {author}"));
     let applied = entry.applied_at.as_ref().map(|time| format!(", applied{by} at {time}"));
     format!("policy {}{}", entry.sequence, applied.unwrap_or_default())
+}
+
+/// Warns if the policy with `version` was rolled back the last time that it was in force.
+pub(super) fn warn_if_rolled_back(history: &[PolicyHistoryEntry], version: &str) {
+    let position = history.iter().position(|entry| entry.version == version);
+    let Some([successor, entry]) = position.and_then(|position| history[..=position].last_chunk())
+    else {
+        return;
+    };
+    let how = if entry.watch == Some(WatchStatus::RolledBack) {
+        "its watch rolled back"
+    } else if successor.origin.starts_with(ROLLBACK_ORIGIN) {
+        "was rolled back"
+    } else {
+        return;
+    };
+    print_warning(&format!(
+        "this is the text of policy {}, which {how} ({})",
+        entry.sequence,
+        entry_text(successor)
+    ));
+}
+
+/// Returns whether `selector` is the number of `entry`, or the start of its version.
+pub(super) fn is_named(entry: &PolicyHistoryEntry, selector: &str) -> bool {
+    selector.parse() == Ok(entry.sequence)
+        || selector.len() >= VERSION_DIGITS_MIN && entry.version.starts_with(selector)
 }
 
 /// Returns the newest entry that `selector` names, or prints an error.

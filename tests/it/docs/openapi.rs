@@ -323,7 +323,7 @@ fn the_page_describes_the_routes_of_a_cluster() {
         let body = example(&page, &page["paths"][path]["post"]);
         succeed(&fleet, "POST", path, &|| body.parse().unwrap());
     }
-    for path in ["/v1/cluster", "/v1/policy/history", "/v1/policy/traffic"] {
+    for path in ["/v1/cluster", "/v1/policy/history", "/v1/policy/traffic", "/v1/policy/outcomes"] {
         succeed(&fleet, "GET", path, &|| json!({}));
     }
     succeed(&fleet, "POST", "/v1/cluster/remove", &|| json!({ "node": 2 - fleet.leader() }));

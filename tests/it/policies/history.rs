@@ -355,12 +355,12 @@ fn a_watch_rolls_back_harmful_policies_and_keeps_a_harmless_one() {
 
     // The traffic goes to another node than the command.
     under_traffic(other, || {
-        for harmful in [policy(5000, "usr"), policy(50, "user")] {
+        for (harmful, evidence) in [
+            (policy(50, "user"), "`shop.daily` newly denies most checks of 1 of"),
+            (policy(5000, "usr"), "invalid checks of `shop`"),
+        ] {
             let output = watch(&harmful, "1min");
-            assert!(
-                output.code == 1 && output.stderr.contains("errors of `shop` rose"),
-                "{output:?}"
-            );
+            assert!(output.code == 1 && output.stderr.contains(evidence), "{output:?}");
             assert_eq!(output.json()[0]["watch"], "rolled_back");
             assert_eq!(running_text(admin), good);
         }
@@ -370,6 +370,175 @@ fn a_watch_rolls_back_harmful_policies_and_keeps_a_harmless_one() {
         assert_ne!(output.json()[0]["watch"], "rolled_back", "{output:?}");
         assert_eq!(running_text(admin), harmless);
     });
+}
+
+/// Starts a watch of `file`, and kills the command once the policy is in effect.
+fn interrupt_watch(admin: SocketAddr, file: &str) {
+    let mut apply = command(["policy", "apply", file, "--watch", "1h", "--admin"]);
+    let mut apply = apply.arg(admin.to_string()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(apply.stdout.take().unwrap()).lines();
+    assert!(lines.any(|line| line.unwrap().starts_with("watching for")));
+    apply.kill().unwrap();
+    apply.wait().unwrap();
+    assert_eq!(history(admin)[0]["watch"], "pending");
+}
+
+/// Judges the traffic since the interrupted watch of `file` began.
+fn resume_watch(admin: SocketAddr, file: &str) -> (Value, Output) {
+    let output = policy_command(admin, &["apply", file, "--watch", "1ms", "--json"]);
+    (output.json()[0]["watch"].clone(), output)
+}
+
+/// Sends ten checks for each of eight customers.
+fn send_customers(address: SocketAddr) {
+    (0..80).for_each(|count| _ = check(address, &format!("customer-{}", count % 8)));
+}
+
+/// Regression: a repeated command exited 0 without a verdict. A watch passed a policy that denied
+/// every customer while an attacker sent most requests, and blamed a policy for another API's burst.
+#[test]
+fn an_interrupted_watch_is_resumed_and_judges_the_customers_of_the_changed_api() {
+    let directory = Directory::new("policy-watch-resume");
+    let auth = "[api.auth.limit]\nlogin = { per = ['user'], sliding = '1/day' }\n";
+    let [own, raised, low] = [100, 200, 5]
+        .map(|quota| directory.write(&format!("{quota}.toml"), &(policy(quota, "user") + auth)));
+    let data = path(&directory, "data");
+    let daemon = serve(binary(), &data, &own);
+    let flood = |daemon: &Daemon, api: &str| {
+        daemon.client_command(&["check", api, "/", "user=flood", "--count", "4000"]);
+        send_customers(daemon.admin);
+    };
+    flood(&daemon, "shop");
+
+    interrupt_watch(daemon.admin, &low);
+    flood(&daemon, "shop");
+    let (verdict, output) = resume_watch(daemon.admin, &low);
+    assert!(verdict == "rolled_back" && output.code == 1, "{output:?}");
+    assert!(output.stderr.contains("`shop.daily` newly denies"), "{output:?}");
+
+    interrupt_watch(daemon.admin, &raised);
+    flood(&daemon, "auth");
+    let (verdict, output) = resume_watch(daemon.admin, &raised);
+    assert!(verdict == "passed" && output.code == 0, "{output:?}");
+    let (verdict, output) = resume_watch(daemon.admin, &raised);
+    assert!(verdict.is_null() && output.stderr.contains("nothing to watch"), "{output:?}");
+
+    // A restart loses the earlier traffic.
+    interrupt_watch(daemon.admin, &low);
+    stop(daemon);
+    let daemon = serve(binary(), &data, &own);
+    send_customers(daemon.admin);
+    let (verdict, output) = resume_watch(daemon.admin, &low);
+    assert!(verdict == "rolled_back" && output.stderr.contains("no known earlier"), "{output:?}");
+
+    let watches =
+        Value::from_iter(history(daemon.admin).iter().map(|entry| entry["watch"].clone()));
+    assert_eq!(watches, json!([null, "rolled_back", "passed", null, "rolled_back", null]));
+    let again = policy_command(daemon.admin, &["apply", &low]).assert_success();
+    assert!(again.stderr.contains("policy 5, which its watch rolled back"), "{again:?}");
+}
+
+#[test]
+#[ignore = "starts a cluster; .ci/run runs it"]
+fn a_cluster_sums_the_samples_of_many_limits_and_replicates_verdicts() {
+    // Each limit has its own route. The last one is beyond the first page of a node's response.
+    let text = |last_quota: u64| {
+        let limit = |number: u64| {
+            let quota = if number == 199 { last_quota } else { 1000 };
+            format!("l{number} = {{ on = '/{number}', per = ['user'], sliding = '{quota}/day' }}\n")
+        };
+        format!("schema = 1\n[api.shop.limit]\n{}", (100..200).map(limit).collect::<String>())
+    };
+    let fleet = Fleet::plan("policy-watch-cluster", &text(1000), 3);
+    let fleet = fleet.with_long_election_timeout().started(3);
+    let admins: Vec<SocketAddr> = fleet.node_addresses.iter().map(|node| node.admin).collect();
+    let outcomes = |admin: SocketAddr| http::get(admin, "/v1/policy/outcomes?api=shop");
+    until("watches are enabled", || admins.iter().all(|admin| outcomes(*admin).status == 200));
+    let send = |node: usize, route: u64, user: &str| {
+        let body = json!({ "method": "GET", "path": format!("/{route}"), "api": "shop",
+            "attributes": { "user": user } });
+        http::post(admins[node], "/v1/check", &body.to_string());
+    };
+    let send_all = || {
+        (100..199).for_each(|route| send(1 + usize::from(route % 3 == 0), route, "ann"));
+        (0..30).for_each(|count| send(count % 3, 199, "bob"));
+    };
+    let await_watch = |position: usize, watch: &str| {
+        let has_watch = |admin: &SocketAddr| {
+            history(*admin).get(position).is_some_and(|entry| entry["watch"] == watch)
+        };
+        until("all nodes have the status", || admins.iter().all(has_watch));
+    };
+    send_all();
+
+    let raised = fleet.directory.write("raised.toml", &text(2000));
+    interrupt_watch(admins[0], &raised);
+    await_watch(0, "pending");
+    send_all();
+    let report = outcomes(admins[0]).json();
+    for period in ["before", "after"] {
+        assert_eq!(report[period]["requests"]["apis"]["shop"]["requests"], 129);
+        let limits = report[period]["apis"]["shop"]["limits"].as_object().unwrap();
+        let allowed = limits.values().map(|limit| limit["allowed"].as_u64().unwrap());
+        assert_eq!(Vec::from_iter(allowed), [[1; 99].as_slice(), &[30]].concat());
+    }
+    assert_eq!(resume_watch(admins[1], &raised).0, "passed");
+    await_watch(0, "passed");
+
+    let low = fleet.directory.write("low.toml", &text(1));
+    interrupt_watch(admins[2], &low);
+    await_watch(0, "pending");
+    send_all();
+    assert_eq!(resume_watch(admins[0], &low).0, "rolled_back");
+    await_watch(1, "rolled_back");
+}
+
+#[test]
+fn apply_replaces_only_the_named_policy_and_warns_of_one_that_was_rolled_back() {
+    let directory = Directory::new("policy-replaces");
+    let daemon = standalone(&directory);
+    let admin = daemon.admin;
+    let replace = |quota, named: &str| apply(admin, &directory, quota, &["--replaces", named]);
+    let first = history(admin)[0]["version"].as_str().unwrap().to_owned();
+
+    // The repeat changes nothing.
+    replace(20, "1").assert_success();
+    replace(20, "1").assert_success();
+    for stale in ["1", &first, "9", "", "x\ny"] {
+        assert_refused(&replace(30, stale), "but the running policy has version");
+    }
+    assert_eq!(quotas(admin), [(2, 20), (1, 1000)]);
+
+    policy_command(admin, &["rollback"]).assert_success();
+    assert_eq!(replace(30, &first[..6]).assert_success().stderr, "");
+    let again = replace(20, "4").assert_success();
+    assert!(again.stderr.contains("policy 2, which was rolled back (policy 3,"), "{again:?}");
+    assert_eq!(apply(admin, &directory, 20, &[]).assert_success().stderr, "");
+}
+
+/// Regression: a long origin made `policy history` panic, and a newline forged lines in `status`.
+#[test]
+fn authors_and_origins_are_shown_as_one_short_line() {
+    let directory = Directory::new("policy-labels");
+    let daemon = standalone(&directory);
+    let label = format!("a\nforged {}\nforged", "é".repeat(70_000));
+    let files = json!([{ "name": "a.toml", "text": policy(7, "user") }]);
+    let body = json!({ "origin": label, "who": label, "files": files });
+    assert_eq!(http::post(daemon.admin, "/v1/policy", &body.to_string()).status, 200);
+    let stale = apply(daemon.admin, &directory, 8, &["--replaces", "1"]);
+    let status = daemon.admin_command(&["status"]).assert_success();
+    let listed = policy_command(daemon.admin, &["history"]).assert_success();
+    policy_command(daemon.admin, &["rollback"]).assert_success();
+    let rollback = policy_command(daemon.admin, &["rollback", "2"]).assert_success();
+
+    for output in [stale, status, listed, rollback] {
+        let text = output.stdout + &output.stderr;
+        assert!(text.contains(r"a\u000aforged"), "{text}");
+        assert!(
+            text.lines().all(|line| !line.starts_with("forged") && line.len() < 1000),
+            "{text}"
+        );
+    }
 }
 
 #[test]
@@ -458,6 +627,18 @@ fn nodes_of_format_8_and_of_this_build_share_one_history() {
         policy_command(admins[node], &["rollback"]).assert_success();
     }
     assert_eq!(quotas(admins[2]), [(5, 1000), (4, 30), (3, 1000), (2, 20), (1, 1000)]);
+
+    // Through either build, a watch judges as the release does.
+    for node in [0, 2] {
+        let output = under_traffic(admins[1], || {
+            apply(admins[node], &fleet.directory, 1, &["--watch", "1min"])
+        });
+        assert!(output.stderr.contains("a server runs an older release"), "{output:?}");
+        assert!(output.code == 1 && output.stderr.contains("errors of `shop` rose"), "{output:?}");
+        until("all nodes have rolled back", || {
+            admins.iter().all(|at| running_text(*at) == policy(1000, "user"))
+        });
+    }
     until("all nodes agree", || admins.iter().all(|at| history(*at) == history(admins[2])));
 }
 

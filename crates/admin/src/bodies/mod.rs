@@ -57,7 +57,7 @@ pub use overrides::{
 };
 pub use policy::{
     ApplyPolicyRequest, POLICY_BODY_BYTES_MAX, PolicyApplied, PolicyFile, PolicyFiles,
-    PolicyHistoryEntry, PolicyHistoryReport, PolicyTrafficReport,
+    PolicyHistoryEntry, PolicyHistoryReport, PolicyOutcomesReport, PolicyTrafficReport,
 };
 pub use principals::{PrincipalList, PrincipalReport, PutPrincipal, RemovePrincipal};
 pub use status::{
@@ -65,9 +65,10 @@ pub use status::{
     ReloadFailure, RuleStatus, Status, Utilization,
 };
 pub use tollkeeper_service::observe::activity::{
-    Forecast, Lookback, PolicyTraffic, Rates, RequestCounts, ShareReport, TrafficCounts,
-    UnmatchedTarget,
+    ApiOutcomes, Forecast, LimitOutcomes, Lookback, OutcomeSample, PolicyOutcomes, PolicyTraffic,
+    Rates, RequestCounts, SampledKey, SampledKeys, ShareReport, TrafficCounts, UnmatchedTarget,
 };
+pub use tollkeeper_service::operator::WatchStatus;
 pub use tollkeeper_service::{
     ClusterStatus, NewCluster, PolicyConflict, PriorityTransfer, Promotion, SnapshotReport,
 };

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use tollkeeper_service::observe::activity::PolicyTraffic;
+use tollkeeper_service::observe::activity::{PolicyOutcomes, PolicyTraffic};
+use tollkeeper_service::operator::WatchStatus;
 
 /// The maximum size of a body that contains a policy. A log entry holds less, and the difference
 /// allows for JSON escapes.
@@ -38,6 +39,10 @@ pub struct ApplyPolicyRequest {
     /// The sequence number that the active policy must have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<u64>,
+    /// What the history records about a watch. `passed` and `inconclusive` come with the files of
+    /// the active policy, and change nothing else.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub watch: Option<WatchStatus>,
     /// Whether each shorter `keep` deletes totals at once, instead of after its grace period.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub delete_now: bool,
@@ -77,6 +82,24 @@ pub struct PolicyHistoryEntry {
     /// RFC 3339. `None` if the policy was activated before the history was enabled.
     pub applied_at: Option<String>,
     pub origin: String,
+    /// `None` if the policy was applied without a watch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub watch: Option<WatchStatus>,
+}
+
+/// The response of `GET /v1/policy/outcomes`, which sums all nodes.
+#[derive(Serialize, Deserialize)]
+pub struct PolicyOutcomesReport {
+    /// The sequence number of the responding node's active policy.
+    pub sequence: u64,
+    /// That policy's version, as 16 hex digits.
+    pub version: String,
+    /// The last one to two minutes of the previous policy. `None` if no node remembers them.
+    pub before: Option<PolicyOutcomes>,
+    /// The time since the active policy's activation.
+    pub after: PolicyOutcomes,
+    /// The members that did not respond, or have another policy.
+    pub unresponsive: Vec<u64>,
 }
 
 /// The response of `GET /v1/policy/traffic`.

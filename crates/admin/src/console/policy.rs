@@ -13,6 +13,7 @@ use tollkeeper_frontends::http::json::Fields;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::HttpResult;
 use tollkeeper_policy::{ChangeKind, Permissions, Policy, Source, diff, version_text};
+use tollkeeper_service::operator::printable_label;
 use tollkeeper_service::{LoadedPolicy, PolicyHistory};
 
 use crate::AdminPort;
@@ -131,9 +132,9 @@ fn history_card(history: &PolicyHistory, blocker: Option<&str>) -> Markup {
                                 }
                             }
                             td data-label="Author" {
-                                @if stored.author.is_empty() { "–" } @else { (stored.author) }
+                                @if stored.author.is_empty() { "–" } @else { (printable_label(&stored.author)) }
                             }
-                            td data-label="Origin" { (render_message(&stored.origin)) }
+                            td data-label="Origin" { (render_message(&printable_label(&stored.origin))) }
                         }
                     }
                 }

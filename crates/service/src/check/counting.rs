@@ -15,7 +15,7 @@ use tollkeeper_policy::{
     AttributeSlot, Handle, Limit, Request, ResolveError, Subject, UnusableAttribute,
 };
 
-use crate::observe::activity::OffenderRecorder;
+use crate::observe::activity::{OffenderRecorder, SampleSlot};
 use crate::observe::denial_log::{Cause, DueDenial};
 use crate::{CheckError, LoadedPolicy};
 
@@ -69,6 +69,11 @@ impl Decider {
         if let Some(AttributeSlot { metric_id, .. }) = handle.slots().get(usize::from(slot)) {
             self.service.denials().attributes.record(*metric_id, found, now.time);
             self.cells.rule(*metric_id).add(1);
+            if let Some(limit) = limit.and_then(|index| handle.limits().get(usize::from(index)))
+                && item.is_check()
+            {
+                loaded.outcome_sample.record_invalid(limit.id, self.cells.rule(*metric_id).count());
+            }
             let cause = Cause::Attribute(*metric_id);
             let due = DueDenial { cause, index: limit, missing: Some(slot) };
             self.log_unusable_attribute(item, handle, due, now, loaded);
@@ -325,6 +330,9 @@ impl Decider {
             }
 
             let cells = self.cells.limit(charge.limit.0);
+            if let Some(slot) = loaded.outcome_sample.slot(charge.limit, charge.key) {
+                record_sampled_key(slot, reading.fits, reading.effect, verdict, cells);
+            }
             let cause = match (reading.fits, reading.effect) {
                 (_, Effect::Standby) => continue,
                 (true, _) if verdict == Verdict::Allow => {
@@ -432,6 +440,23 @@ impl Decider {
             });
         }
     }
+}
+
+/// Counts a check for a sampled key, unless the limit is on standby or only another limit denied.
+#[inline(never)]
+fn record_sampled_key(
+    slot: SampleSlot<'_>,
+    fits: bool,
+    effect: Effect,
+    verdict: Verdict,
+    cells: &cells::LimitCells,
+) {
+    let is_denied = match (verdict, effect) {
+        (Verdict::Allow, Effect::Enforce | Effect::Shadow) => false,
+        (Verdict::Deny, Effect::Enforce) if !fits => true,
+        _ => return,
+    };
+    slot.record(is_denied, cells.allow.count() + cells.deny.count() + cells.shadow_deny.count());
 }
 
 /// Returns the metric label of a decided request. A local fallback allow is not exact, so it counts

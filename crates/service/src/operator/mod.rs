@@ -60,11 +60,13 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use tollkeeper_policy::{IdAllocationError, IdRegistry, RuleMetricIds};
 
+use super::loaded_policy::outcome_sample::OutcomeSample;
 use super::{
     ChangeQueue, ChangeReply, LoadedPolicy, OutageOverrides, PolicyHistory, PolicySubmission,
     Reloads, RequestSnapshot, Service,
 };
 
+pub use super::policy_history::{WatchStatus, printable_label, shorten_label};
 pub use billing::credits::CreditSubmitter;
 pub use billing::erasure::Eraser;
 pub use billing::low_balances::LowBalances;
@@ -112,6 +114,7 @@ impl OperatorContext {
             ids.assign(policy)?;
             rule_metric_ids.assign(policy);
         }
+        loaded.outcome_sample = OutcomeSample::new(&loaded.policy);
 
         let state = Mutex::new(ChangeState { ids, rule_metric_ids });
         Ok(Self {

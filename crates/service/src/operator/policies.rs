@@ -16,6 +16,7 @@ use std::time::Duration;
 use tollkeeper_engine::billing::BillingCommand;
 use tollkeeper_engine::billing::totals::TotalsEvent;
 use tollkeeper_engine::growth_budget::GrowthBudget;
+use tollkeeper_engine::rules;
 use tollkeeper_engine::time::{Now, UtcTime};
 use tollkeeper_platform::metrics::cells::Cells;
 use tollkeeper_policy::{
@@ -24,7 +25,7 @@ use tollkeeper_policy::{
 };
 
 use crate::headroom::RefusedKeys;
-use crate::observe::activity::Activity;
+use crate::observe::activity::{Activity, OutcomeSample};
 use crate::{
     AuditLog, ChangeReply, ClusterError, Core, GatedChange, LoadedPolicy, PolicyHistory,
     PolicySubmission, cap_limits, configure_billing, lock,
@@ -241,6 +242,8 @@ impl Policies<'_> {
         if loaded.policy.version() != before.policy.version() {
             lock(&self.activity.policy_traffic).reset(self.cells, &loaded.policy);
         }
+        loaded.outcome_sample = OutcomeSample::new(&loaded.policy);
+        self.activity.policy_outcomes(&before).switch(self.cells, &loaded);
         self.core.policy.store(Arc::new(loaded));
         self.operator.reloads.record_success();
         drop_in_background(before);
@@ -279,6 +282,12 @@ impl Policies<'_> {
     /// Publishes the history after a policy change, which the caller must serialize.
     pub fn set_history(self, history: PolicyHistory) {
         *lock(&self.operator.policy_history) = history;
+    }
+
+    /// Returns whether all nodes sample keys and record watches. A cluster's log must have
+    /// established that.
+    pub fn supports_watches(self) -> bool {
+        !self.core.is_in_cluster() || self.core.state.rules_version() >= rules::GRACE_PERIOD
     }
 
     /// Describes the member that keeps a cluster from recording a history, if there is one.

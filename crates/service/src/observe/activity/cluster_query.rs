@@ -1,6 +1,6 @@
 //! Queries all nodes for their activity, and merges the responses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tollkeeper_engine::charge::LimitId;
@@ -12,11 +12,22 @@ use crate::{Core, RedisLimiter};
 use super::monitor::Monitor;
 use super::{
     ApiCoverage, Lookback, NodeDetails, NodeReport, Offender, PeerRequest, PeerResponse,
-    PolicyTraffic, Ranking, ShareReport, ShareUsage, StageLatency, TopList,
+    PolicyOutcomes, PolicyTraffic, Ranking, ShareReport, ShareUsage, StageLatency, TopList,
 };
 
 /// How long to wait for a node's denial history store.
 pub const HISTORY_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Enough pages for an API with the most limits, under both an old and a new policy.
+const OUTCOME_PAGES_MAX: usize = 32;
+
+/// The outcomes of requests before and after a policy change.
+#[derive(Default)]
+pub struct OutcomeComparison {
+    /// `None` if no node remembers them.
+    pub before: Option<PolicyOutcomes>,
+    pub after: PolicyOutcomes,
+}
 
 /// A result that is merged from the nodes that responded.
 pub struct ClusterResult<T> {
@@ -129,6 +140,46 @@ impl ClusterQuery<'_> {
             _ => None,
         });
         ClusterResult { value: reports.collect(), unresponsive }
+    }
+
+    /// Returns the outcomes of `api` under the policy with `version`, and under the policy with the
+    /// version `previous`. A node with another active policy counts as unresponsive.
+    pub async fn policy_outcomes(
+        self,
+        api: &str,
+        version: u64,
+        previous: Option<u64>,
+    ) -> ClusterResult<OutcomeComparison> {
+        let mut value = OutcomeComparison::default();
+        let mut unresponsive = Vec::new();
+        let mut cursor = String::new();
+        for _ in 0..OUTCOME_PAGES_MAX {
+            let request = PeerRequest::PolicyOutcomes { api: api.to_owned(), cursor };
+            let responses = self.query_all(request).await;
+            unresponsive.extend(responses.unresponsive);
+            let mut pages = Vec::new();
+            for (node, peer_response) in responses.value {
+                match peer_response {
+                    PeerResponse::PolicyOutcomes(page) if page.version == version => {
+                        pages.push(*page);
+                    }
+                    _ => unresponsive.push(node),
+                }
+            }
+
+            // Each node has had checks for other limits, so the pages end at different names.
+            let last_limit = pages.iter().filter_map(|page| page.last_limit.clone()).min();
+            for page in pages {
+                value.after.merge_page(page.after, last_limit.as_ref());
+                if let Some((_, before)) = page.before.filter(|(old, _)| Some(*old) == previous) {
+                    value.before.get_or_insert_default().merge_page(before, last_limit.as_ref());
+                }
+            }
+            let Some(last_limit) = last_limit else { break };
+            cursor = last_limit;
+        }
+        let unresponsive = BTreeSet::from_iter(unresponsive).into_iter().collect();
+        ClusterResult { value, unresponsive }
     }
 
     /// Returns the cluster's recent use of quota shares, omitting nodes of older releases. `None`

@@ -15,6 +15,7 @@
 //! | `forward_auth` | proxy settings that do not fit the policy |
 //! | `policy_coverage` | limits and rules that never apply |
 //! | `policy_traffic` | failed requests under the active policy |
+//! | `policy_outcomes` | whom the active policy and its predecessor deny |
 //! | `api_alarms` | APIs whose limits deny nothing |
 //! | `dropped_costs` | limits that drop costs sent after the response |
 //! | `local_fallback` | whether the node decides by local fallback |
@@ -40,6 +41,8 @@ mod policy_coverage;
 
 mod policy_traffic;
 
+mod policy_outcomes;
+
 mod api_alarms;
 
 mod dropped_costs;
@@ -55,7 +58,7 @@ mod cluster_query;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard, OnceLock};
 
 use serde::{Deserialize, Serialize};
 use tollkeeper_engine::charge::LimitId;
@@ -65,10 +68,15 @@ use tollkeeper_engine::time::{Nanos, SECOND, Timestamp};
 
 use crate::observe::denial_spans::{HistoryResponse, StoreQuery};
 use crate::redis_discovery::DiscoveryRecord;
-use crate::{RedisNode, lock};
+use crate::{LoadedPolicy, RedisNode, lock};
 
+use policy_outcomes::OutcomeTracker;
+
+pub use crate::loaded_policy::outcome_sample::{
+    OutcomeSample, SampleSlot, SampledKey, SampledKeys,
+};
 pub use api_alarms::ApiAlarm;
-pub use cluster_query::{ClusterQuery, ClusterResult, HISTORY_TIMEOUT};
+pub use cluster_query::{ClusterQuery, ClusterResult, HISTORY_TIMEOUT, OutcomeComparison};
 pub use decisions::{DecisionPathLabel, DurationRange, RecentDecisions};
 pub use dropped_costs::GatewayCheck;
 pub use forecast::Forecast;
@@ -79,6 +87,7 @@ pub use offenders::Lookback;
 pub(crate) use offenders::OffenderRecorder;
 pub(crate) use policy_coverage::DueSample;
 pub use policy_coverage::{ApiCoverage, Sampler, UnmatchedTarget};
+pub use policy_outcomes::{ApiOutcomes, LimitOutcomes, OutcomesPage, PolicyOutcomes};
 pub use policy_traffic::{PolicyTraffic, RequestCounts, TrafficCounts};
 pub use stages::{Stage, StageLatency, StageTotals};
 pub use summary::{Offender, Ranking, TopList};
@@ -94,6 +103,7 @@ pub struct Activity {
     forecasts: Mutex<forecast::Forecasts>,
     pub(super) coverage: policy_coverage::CoverageTracker,
     pub(crate) policy_traffic: Mutex<policy_traffic::TrafficSamples>,
+    policy_outcomes: OnceLock<Mutex<OutcomeTracker>>,
     api_alarms: Mutex<api_alarms::ApiAlarms>,
     dropped_costs: dropped_costs::DroppedCosts,
     local_fallback: Mutex<local_fallback::FallbackMonitor>,
@@ -125,6 +135,12 @@ pub enum PeerRequest {
     /// The recent durations of the stages of replication.
     Stages,
     PolicyTraffic,
+    /// The outcomes of the limits of `api` whose names follow `cursor`. Send it only once apply
+    /// version 11 is active.
+    PolicyOutcomes {
+        api: String,
+        cursor: String,
+    },
 }
 
 impl PeerRequest {
@@ -155,6 +171,7 @@ pub enum PeerResponse {
     RedisClients(Vec<DiscoveryRecord>),
     Stages(Vec<StageLatency>),
     PolicyTraffic(PolicyTraffic),
+    PolicyOutcomes(Box<OutcomesPage>),
 }
 
 /// A supplement to [`NodeReport`], which nodes send since release 0.5.0.
@@ -247,6 +264,11 @@ impl ShareReport {
 }
 
 impl Activity {
+    /// Locks the outcome tracker. The first call starts it with `loaded`, the node's first policy.
+    pub(crate) fn policy_outcomes(&self, loaded: &LoadedPolicy) -> MutexGuard<'_, OutcomeTracker> {
+        lock(self.policy_outcomes.get_or_init(|| Mutex::new(OutcomeTracker::new(loaded))))
+    }
+
     pub(crate) fn recorder(&self) -> OffenderRecorder {
         self.offenders.recorder()
     }

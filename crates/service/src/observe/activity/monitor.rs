@@ -41,6 +41,7 @@ impl Monitor<'_> {
         );
         lock(&self.activity.policy_traffic)
             .observe(self.service.cells(), &self.service.loaded().policy);
+        self.activity.policy_outcomes(&self.service.loaded()).observe(self.service.cells());
         let sample = DecisionSample::capture(self.service);
         lock(&self.activity.decisions).push(sample);
         let stage_totals = self.service.peers().stage_totals();
@@ -81,6 +82,13 @@ impl Monitor<'_> {
             PeerRequest::Budget => PeerResponse::Budget(self.service.memory().local_budget()),
             PeerRequest::PolicyCoverage => PeerResponse::PolicyCoverage(self.truncated_coverage()),
             PeerRequest::PolicyTraffic => PeerResponse::PolicyTraffic(self.policy_traffic()),
+            PeerRequest::PolicyOutcomes { api, cursor } => PeerResponse::PolicyOutcomes(Box::new(
+                self.activity.policy_outcomes(&self.service.loaded()).page(
+                    self.service.cells(),
+                    &api,
+                    &cursor,
+                ),
+            )),
             PeerRequest::Details => PeerResponse::Details(self.details()),
             PeerRequest::Stages => PeerResponse::Stages(lock(&self.activity.stages).latencies()),
             PeerRequest::Report => PeerResponse::Report(self.report()),

@@ -41,7 +41,7 @@ pub struct RequestCounts {
 }
 
 impl TrafficCounts {
-    fn capture(cells: &Cells, policy: &Policy) -> Self {
+    pub(super) fn capture(cells: &Cells, policy: &Policy) -> Self {
         let mut counts = Self::default();
         for api in policy.handles().iter().filter(|handle| handle.class().is_none()) {
             let checks = |outcome| cells.checks(api.api_number(), outcome);
