@@ -177,6 +177,12 @@ fn the_deadline_of_a_standalone_node_survives_a_crash_and_a_backup() {
     daemon.admin_command(&["backup", &backup]).assert_success();
     stop(daemon);
 
+    // No member of a new cluster may run a release that drops the grace period.
+    let member = format!("{restored}-member");
+    let as_cluster = ["--cluster", "shop", "--member", "1=127.0.0.1:1"];
+    run(command(["restore", &backup, "--data", &member]).args(as_cluster)).assert_success();
+    assert_eq!(std::fs::read(format!("{member}/instance")).unwrap()[8], 9);
+
     // The deadline has not moved with the restarts.
     let daemon = node.serve(binary(), 28);
     until("the total is deleted", || count_totals(&daemon) == 0);
