@@ -14,7 +14,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Customer and billing", &["identity", "override", "credits", "usage", "history"]),
     ("Counter", &["peek", "report", "adjust", "set", "reset"]),
     ("Reservation and permit", &["reserve", "prolong", "settle", "cancel", "renew", "release"]),
-    ("Server and cluster", &["top", "cluster", "cert", "principal", "bench"]),
+    ("Server and cluster", &["top", "tail", "cluster", "cert", "principal", "bench"]),
     ("Data", &["backup", "restore", "snapshot", "log", "redis"]),
     ("Help", &["help", "completions", "man"]),
 ];

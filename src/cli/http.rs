@@ -3,6 +3,7 @@
 pub(super) mod addresses;
 pub(super) mod discovery;
 pub(super) mod retrying;
+mod stream;
 
 use std::error::Error;
 use std::io;
@@ -49,7 +50,7 @@ pub(super) const EXIT_NOT_FOUND: u8 = 1;
 pub(super) type AdminResult<T> = Result<(T, String), AdminError>;
 
 /// Flags for connecting to a server's admin API, and for the output format.
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub(super) struct AdminClient {
     /// Admin address of the server, as HOST:PORT or a URL. Given several nodes, separated by
     /// commas, the command uses the first that is ready, or the leader if it needs the leader

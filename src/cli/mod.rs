@@ -22,6 +22,7 @@ mod log_format;
 mod next_steps;
 mod serve;
 mod status;
+mod tail;
 mod top;
 
 // Requests over the binary protocol.
@@ -144,6 +145,8 @@ enum CliCommand {
     Status(status::StatusArgs),
     #[command(about = "Monitor rates, top offenders, limits and nodes")]
     Top(top::Top),
+    #[command(about = "Print requests as they arrive, to see what a gateway sends")]
+    Tail(tail::Tail),
     #[command(about = "Inspect a snapshot file, or take a snapshot now")]
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
@@ -226,6 +229,7 @@ fn run_command() -> CommandResult {
         CliCommand::Principal(principal) => principal.run(),
         CliCommand::Status(status) => status.run(),
         CliCommand::Top(top) => top.run(),
+        CliCommand::Tail(tail) => tail.run()?,
         CliCommand::Snapshot(snapshot) => snapshot.run(),
         CliCommand::Backup(backup) => backup.run(),
         CliCommand::Restore(restore) => restore.run()?,

@@ -55,6 +55,8 @@ mod status;
 
 mod top;
 
+mod tail;
+
 mod decisions;
 
 mod stages;
@@ -169,6 +171,9 @@ impl Port for AdminPort {
         HttpRoute::post("/v1/usage", &usage::usage).requires(Permissions::PEEK),
         HttpRoute::post("/v1/reset", &reset::reset).requires(Permissions::ADJUST),
         HttpRoute::post("/v1/top", &top::top).requires(Permissions::PEEK),
+        HttpRoute::change("/v1/tail", &tail::tail)
+            .with_body_bytes_max(tail::QUERY_BYTES_MAX)
+            .with_long_response(),
         HttpRoute::post("/v1/history/totals", &history::totals).requires(Permissions::PEEK),
         HttpRoute::post("/v1/history/denials", &history::denials).requires(Permissions::PEEK),
         HttpRoute::change("/v1/history/erase", &history::erase).with_long_response(),
@@ -258,6 +263,10 @@ impl Port for AdminPort {
             return Ok(());
         }
         Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "STARTING", health::REPLAYING))
+    }
+
+    fn watched_decider(&self) -> Option<&SharedDecider> {
+        Some(&self.decider)
     }
 
     /// Counts GET and HEAD as probes, which trigger no snapshot. No GET route may therefore change

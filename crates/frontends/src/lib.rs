@@ -81,6 +81,8 @@ mod limit_report;
 
 mod reporter;
 
+mod error_subject;
+
 mod detected_protocol;
 
 mod buffer_memory;

@@ -45,7 +45,7 @@
 //! | proposals | mutex | every batch that goes through the log |
 //! | metrics | single-writer atomic cells | nobody |
 //! | policy coverage, samples of the busiest keys | mutex; one per worker | no check: sampled checks only try-lock |
-//! | denial log, webhook events | bounded queues | nobody |
+//! | denial log, webhook events, watchers' lines | bounded queues | nobody |
 //!
 //! The lock order is the caller's locks, then those that `State` takes: share holders, sessions,
 //! reservations, credits, customers, the store, wall-time steps, totals.

@@ -61,6 +61,7 @@ const ADMIN_COMMANDS: &[(&str, &str)] = &[
     ("principal remove", "ops"),
     ("snapshot now", ""),
     ("status", ""),
+    ("tail", ""),
     ("top", ""),
     ("usage", "shop user=a"),
 ];

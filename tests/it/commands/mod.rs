@@ -8,5 +8,6 @@ mod example_command;
 mod frozen_servers;
 mod init_and_test_mode;
 mod replay;
+mod tail;
 mod top;
 mod usage_errors;

@@ -1,7 +1,8 @@
 //! Checks `openapi.json` against the responses of real servers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpStream};
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::http::{self, Response};
@@ -252,8 +253,8 @@ fn the_page_describes_the_admin_port_of_a_standalone_node() {
     // The other examples need the policy that this one replaces.
     operations.sort_by_key(|(_, path, _)| *path == "/v1/policy");
     for (method, path, operation) in operations {
-        // A backup is not text, and has tests of its own.
-        if path == "/v1/backup" {
+        // A backup is not text, and a stream does not end. Both have tests of their own.
+        if path == "/v1/backup" || path == "/v1/tail" {
             continue;
         }
         let found =
@@ -264,6 +265,31 @@ fn the_page_describes_the_admin_port_of_a_standalone_node() {
         let expected = if needs_cluster || operation["tags"][0] == "tests" { 409 } else { 200 };
         assert_eq!(found.status, expected, "{method} {path}: {found:?}");
     }
+}
+
+#[test]
+fn the_page_describes_the_stream_of_requests() {
+    let (page, daemon) = (page(), serve(&[]));
+    let operation = &page["paths"]["/v1/tail"]["post"];
+    let query = example(&page, operation);
+    // The body of a response in HTTP/1.0 has no chunks.
+    let head = format!("POST /v1/tail HTTP/1.0\r\nhost: localhost\r\n{JSON}\r\n");
+    let mut stream = TcpStream::connect(daemon.admin).unwrap();
+    write!(stream, "{head}content-length: {}\r\n\r\n{query}", query.len()).unwrap();
+
+    let schema = &operation["responses"]["200"]["content"]["application/x-ndjson"]["schema"];
+    let mut lines = BufReader::new(stream).lines().map(Result::unwrap);
+    let mut expect = |kind: &str| {
+        let event = lines.find(|line| line.starts_with('{')).unwrap();
+        let event: Value = serde_json::from_str(&event).unwrap();
+        assert!(event[kind].is_object(), "{event}");
+        validate(&page, schema, &event, kind).unwrap();
+    };
+    expect("start");
+    daemon.client_command(&["check", "media", "POST /v1/images", "team=t1"]).assert_success();
+    expect("request");
+    daemon.client_command(&["release", &"0".repeat(32)]);
+    expect("follow_up");
 }
 
 #[test]
@@ -357,7 +383,8 @@ fn the_page_names_the_permissions_of_each_route() {
     };
     for (port, address) in [("--http", daemon.address_for("http")), ("--admin", daemon.admin)] {
         for (method, path, operation) in operations(&page, port) {
-            let body = example(&page, operation);
+            // A valid query would start a stream that does not end.
+            let body = if path == "/v1/tail" { String::new() } else { example(&page, operation) };
             let is_let_in = |header: &str| {
                 let path = path.replace("{api}", "media");
                 // A backup is not text, so request only its headers.

@@ -68,9 +68,13 @@ pub use tollkeeper_service::observe::activity::{
     ApiOutcomes, Forecast, LimitOutcomes, Lookback, OutcomeSample, PolicyOutcomes, PolicyTraffic,
     Rates, RequestCounts, SampledKey, SampledKeys, ShareReport, TrafficCounts, UnmatchedTarget,
 };
+pub use tollkeeper_service::observe::tail::{
+    DroppedLines, TailEvent, TailLimit, TailLine, TailOutcome, TailQuery, TailStart,
+};
 pub use tollkeeper_service::operator::WatchStatus;
 pub use tollkeeper_service::{
-    ClusterStatus, NewCluster, PolicyConflict, PriorityTransfer, Promotion, SnapshotReport,
+    ClusterStatus, MemberStatus, NewCluster, PolicyConflict, PriorityTransfer, Promotion,
+    SnapshotReport,
 };
 pub use top::{
     DecisionPathRow, DecisionReport, LimitLoad, NodeRow, OffenderRow, StageKind, StageReport,

@@ -29,6 +29,8 @@ mod handshake;
 
 mod error;
 
+mod tail;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,7 +48,7 @@ use tollkeeper_protocol::response::{ErrorAnswer, LimitNumbers};
 use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::{Envelope, next_frame};
 use tollkeeper_service::{
-    Core, Decider, LoadedPolicy, PendingSave, RequestPipeline, ServiceView, UnservedCause,
+    Decider, LoadedPolicy, PendingSave, RequestPipeline, Service, ServiceView, UnservedCause,
 };
 
 use crate::Client;
@@ -172,6 +174,8 @@ struct SessionContext<'w, F> {
     /// Whether every check must be stored in `Requests`, instead of becoming a `DirectCheck`. True
     /// in a cluster, and while the write-offs of a restored cluster still count.
     stores_requests: bool,
+    /// Whether `tollkeeper tail` watches this node.
+    is_watched: bool,
     /// The bytes of the current read. Empty when replying to requests that a cluster has decided.
     input: &'w [u8],
     /// The handle of the previous plain check.
@@ -188,6 +192,7 @@ impl<'w, F> SessionContext<'w, F> {
         numbers: &'w mut Vec<LimitNumbers>,
     ) -> Self {
         Self {
+            is_watched: decider.service.tail().is_watched(),
             decider,
             view,
             clock,
@@ -431,14 +436,19 @@ impl Session {
     }
 
     /// Releases the tied permits. Call this once the connection has closed.
-    pub fn end<F: FnMut() -> Now>(&mut self, core: &Core, clock: &mut DecisionClock<F>) {
+    pub fn end<F: FnMut() -> Now>(&mut self, service: &Service, clock: &mut DecisionClock<F>) {
         if !self.has_tied_permits() {
             return;
+        }
+        if service.tail().is_watched() {
+            self.tied_permits
+                .iter()
+                .for_each(|tied| service.tail().record_release_on_close(tied.permit));
         }
         let tied_permits = self.tied_permits.drain(..);
         let commands =
             tied_permits.map(|TiedPermit { permit, id }| Command::release_on_close(permit, id));
-        core.execute_without_reply(commands.collect(), clock);
+        service.execute_without_reply(commands.collect(), clock);
     }
 
     pub(super) fn has_tied_permits(&self) -> bool {

@@ -44,7 +44,7 @@ use super::stream::{grpc_response, read_body_with_timeout, send, trailers};
 use super::{
     BUFFERED_BYTES_MAX, CALLS_MAX, CLOSE_TIME_MAX, HEADER_BYTES_MAX, MESSAGE_BYTES_MAX,
     PING_INTERVAL, PING_TIME_MAX, PREFACE_TIME_MAX, STALL_TIME_MAX, STREAMS_MAX, WATCHES_MAX,
-    health,
+    health, tail,
 };
 
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
@@ -94,7 +94,9 @@ impl ConnectionState {
     }
 
     #[cold]
-    fn report_error(&self, path: &str, CallError { code, message, is_unknown_api }: &CallError) {
+    fn report_error(&self, path: &str, error: &CallError) {
+        tail::record_rejection(&self.decider, self.client.borrow().address.ip(), path, error);
+        let CallError { code, message, is_unknown_api, .. } = error;
         let cause = match code {
             _ if *is_unknown_api => {
                 return self.client.borrow().reporter.report_unknown_name(message);

@@ -2,6 +2,8 @@
 
 use tollkeeper_engine::time::{Nanos, SECOND};
 
+use crate::error_subject::ErrorSubject;
+
 use super::{EXCERPT_CHARS_MAX, MESSAGE_BYTES_MAX, MESSAGE_TEXT_BYTES_MAX};
 
 /// A compression flag and a big-endian 32-bit length.
@@ -30,11 +32,27 @@ pub(super) struct CallError {
     pub(super) message: String,
     /// Whether the call's domain names no API. Other invalid arguments have the same code.
     pub(super) is_unknown_api: bool,
+    pub(super) subject: ErrorSubject,
 }
 
 impl CallError {
     pub(super) fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), is_unknown_api: false }
+        Self {
+            code,
+            message: message.into(),
+            is_unknown_api: false,
+            subject: ErrorSubject::Unknown,
+        }
+    }
+
+    /// Marks the error as rejecting a call for `domain`.
+    pub(super) fn for_api(self, domain: &str) -> Self {
+        Self { subject: ErrorSubject::Api(excerpt(domain).into()), ..self }
+    }
+
+    /// Marks the error as the outcome of a request that reached the service.
+    pub(super) fn for_outcome(self) -> Self {
+        Self { subject: ErrorSubject::Outcome, ..self }
     }
 
     pub(super) fn invalid(message: impl Into<String>) -> Self {

@@ -138,14 +138,15 @@ impl KuadrantCall<'_> {
         });
         let (batch, index) = decided.await?;
 
-        match batch.item(index).outcome() {
+        let state = match batch.item(index).outcome() {
             ItemOutcome::Reservation(receipt) => Ok(receipt.state),
             ItemOutcome::Failed(error @ CheckError::OtherApi) => {
                 Err(CallError::new(Code::PermissionDenied, error.to_string()))
             }
             ItemOutcome::Failed(error) => Err(CallError::new(Code::Unavailable, error.to_string())),
             _ => Err(reply::outcome_mismatch()),
-        }
+        };
+        state.map_err(CallError::for_outcome)
     }
 
     /// Authorizes the call, and decides the request that `add` creates from the first descriptor.
@@ -156,16 +157,18 @@ impl KuadrantCall<'_> {
         required: Permissions,
         add: impl FnOnce(&mut RequestBatch, &Handle, &RequestPart<'_>) -> usize,
     ) -> Result<(RequestBatch, usize), CallError> {
-        let mut batch = RequestBatch::new(self.decider);
+        let mut batch = RequestBatch::for_client(self.decider, self.client_ip);
         let loaded = Arc::clone(batch.loaded());
-        let handle = parse::lookup_handle(request.domain, &loaded.policy)?;
+        let for_api = |error: CallError| error.for_api(request.domain);
+        let handle = parse::lookup_handle(request.domain, &loaded.policy).map_err(for_api)?;
         let allowed = self.access.check(required, handle);
-        allowed.map_err(|error| CallError::new(Code::PermissionDenied, error.to_string()))?;
+        allowed
+            .map_err(|error| for_api(CallError::new(Code::PermissionDenied, error.to_string())))?;
 
         let context = parse::context(self.decider, &loaded);
         let descriptor =
             parse::first_descriptor(request.descriptors, request.amount, handle, &context)
-                .map_err(|error| CallError::invalid(format!("descriptors[0]: {error}")))?;
+                .map_err(|error| for_api(CallError::invalid(format!("descriptors[0]: {error}"))))?;
 
         let index = add(&mut batch, handle, &descriptor.part(&descriptor.values()));
         if let Some(deadline) = self.deadline.filter(|_| batch.item(index).has_fallback()) {
@@ -182,5 +185,6 @@ fn response(
     outcome: OutcomeIndex,
 ) -> Result<RateLimitResponse, CallError> {
     let handle = parse::lookup_handle(request.domain, &batch.loaded().policy)?;
-    Ok(reply::build_response(batch, handle, &[outcome], WindowFormat::Unit, &mut None)?.0)
+    let built = reply::build_response(batch, handle, &[outcome], WindowFormat::Unit, &mut None);
+    Ok(built.map_err(CallError::for_outcome)?.0)
 }

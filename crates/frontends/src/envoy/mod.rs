@@ -52,6 +52,8 @@ mod proto;
 
 mod grpc;
 
+mod tail;
+
 mod health;
 
 mod resets;

@@ -16,7 +16,7 @@ use super::grpc::{CallError, Code, decode, frame, unframe};
 use super::kuadrant::{self, KuadrantCall};
 use super::proto::{RateLimitRequest, ReserveResponse};
 use super::reply::{self, OutcomeIndex};
-use super::{costs, health, parse, plan};
+use super::{costs, health, parse, plan, tail};
 
 pub(super) const SHOULD_RATE_LIMIT: &str =
     "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
@@ -85,12 +85,17 @@ async fn should_rate_limit(
     deadline: Option<Timestamp>,
 ) -> Result<CallReply, CallError> {
     let message: RateLimitRequest = decode(body.slice_ref(unframe(body)?))?;
-    let mut batch = RequestBatch::new(decider);
+    let mut batch = RequestBatch::for_client(decider, address);
     let loaded = Arc::clone(batch.loaded());
     let context = parse::context(decider, &loaded);
-    let mut call = parse::parse_call(&message, &loaded.policy, &context)?;
-    if plan::authorize(&mut call, access)?.contains(Permissions::ADJUST) {
+    let for_api = |error: CallError| error.for_api(&message.domain);
+    let mut call = parse::parse_call(&message, &loaded.policy, &context).map_err(for_api)?;
+    if plan::authorize(&mut call, access).map_err(for_api)?.contains(Permissions::ADJUST) {
         batch.set_author(Author { principal: Arc::clone(&access.name), address });
+    }
+    if let Some(warning) = &call.warning {
+        let ignored = CallError::invalid(warning).for_api(call.handle.api());
+        tail::record_rejection(decider, address, SHOULD_RATE_LIMIT, &ignored);
     }
 
     let mut outcomes = plan::add(&mut batch, &call, access, &context, deadline);
@@ -106,7 +111,8 @@ async fn should_rate_limit(
 
     let window_format = message.window_format();
     let (response, permit) =
-        reply::build_response(&batch, call.handle, &outcomes, window_format, &mut call.warning)?;
+        reply::build_response(&batch, call.handle, &outcomes, window_format, &mut call.warning)
+            .map_err(CallError::for_outcome)?;
     decider.with(|decider| {
         costs::record_checks(&decider.service, &batch, call.handle, &message, &outcomes)
     });

@@ -127,12 +127,14 @@ impl<'b> CheckRequest<'b> {
     /// Looks up the handle in `policy`, and orders the values and costs for that handle. Attributes
     /// that the handle does not read are ignored.
     pub fn prepare<'a>(&'a self, policy: &'a Policy) -> Result<PreparedCheck<'a>, HttpError> {
-        let handle = self.handle(policy)?;
+        let for_api = |error: HttpError| error.for_api(&self.api);
+        let handle = self.handle(policy).map_err(for_api)?;
         let mut values = vec![None; handle.slots().len()];
         for (slot, value) in handle.slots().iter().zip(&mut values) {
-            *value = self.slot_value(&slot.name, slot.slot_use)?.map(str::as_bytes);
+            *value =
+                self.slot_value(&slot.name, slot.slot_use).map_err(for_api)?.map(str::as_bytes);
         }
-        Ok(PreparedCheck { handle, values, costs: self.costs_for(handle)? })
+        Ok(PreparedCheck { handle, values, costs: self.costs_for(handle).map_err(for_api)? })
     }
 
     /// Returns the handle of the request's class if it names one, and otherwise that of its API.

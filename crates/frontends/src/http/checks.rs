@@ -26,6 +26,7 @@ use super::legacy;
 use super::report::CheckReport;
 use super::request::HttpRequest;
 use super::response::{HttpError, HttpResponse, HttpResult, respond_json, respond_raw_json};
+use super::tail;
 
 /// The maximum number of checks or permits in one body.
 pub(super) const ITEMS_MAX: usize = 64;
@@ -54,7 +55,7 @@ async fn decide(port: &impl HasDecider, request: &HttpRequest, intent: Intent) -
     let (check, options) = parse(&request.body)?;
     let can_wait = options.can_wait;
 
-    let mut batch = RequestBatch::new(port.decider());
+    let mut batch = request.new_batch(port.decider());
     let index = add_check(&mut batch, request, &check, &options, intent)?;
     // A limit may delay a request. A caller that sets `can_wait` is told the delay. For any other
     // caller, the response is held back until the delay has elapsed.
@@ -143,7 +144,7 @@ pub(super) fn set_idempotency_key(
     let Some(id) = id else { return Ok(()) };
     let result =
         batch.set_last_idempotency_key(handle, request.access.idempotency_key(id.as_bytes()));
-    result.map_err(|check| HttpError::from_check_error(check, handle))
+    result.map_err(|check| HttpError::from_check_error(check, handle).for_api(handle.api()))
 }
 
 /// Asks the gateway for a report if any limit of `handle` counts reports.
@@ -200,10 +201,12 @@ pub(super) async fn batch<P: HasDecider>(port: &P, request: HttpRequest) -> Http
         other => return Err(invalid_field("checks", &other.unwrap_or_default(), "an array")),
     };
 
-    let mut batch = RequestBatch::new(port.decider());
+    let mut batch = request.new_batch(port.decider());
     let mut added = Vec::with_capacity(checks.len());
     for check in checks {
-        added.push(add_item(&mut batch, &request, check));
+        added.push(add_item(&mut batch, &request, check).inspect_err(|error| {
+            tail::record_rejection(port.decider(), request.peer.ip(), Some("/v1/batch"), error);
+        }));
     }
     batch.decide().await;
 
@@ -236,7 +239,7 @@ fn add_item(
 pub(super) async fn report<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
     check_ready(port, &request)?;
     let (check, options) = parse(&request.body)?;
-    let mut batch = RequestBatch::new(port.decider());
+    let mut batch = request.new_batch(port.decider());
     let loaded = Arc::clone(batch.loaded());
     let prepared = check.prepare(&loaded.policy)?;
     request.authorize(Permissions::CHECK, prepared.handle)?;
@@ -306,7 +309,7 @@ pub(super) async fn adjust<P: HasDecider>(port: &P, request: HttpRequest) -> Htt
     }
     let check = CheckRequest::from_fields(fields)?;
 
-    let mut batch = RequestBatch::new(port.decider());
+    let mut batch = request.new_batch(port.decider());
     let loaded = Arc::clone(batch.loaded());
     let prepared = check.prepare(&loaded.policy)?;
     request.authorize(Permissions::ADJUST, prepared.handle)?;

@@ -97,7 +97,7 @@ fn body_bytes(headers: &[Header<'_>]) -> Option<usize> {
 
 /// Appends the encoded response to `out`. `date` is used unless the response has a `date` header.
 pub(super) fn write(response: &HttpResponse, date: &str, out: &mut Vec<u8>) {
-    let HttpResponse { status, headers, body } = response;
+    let HttpResponse { status, headers, body, .. } = response;
     if *status == StatusCode::OK {
         out.extend_from_slice(b"HTTP/1.1 200 OK\r\n");
     } else {

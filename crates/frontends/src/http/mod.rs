@@ -20,6 +20,7 @@
 //! | `permits` | releases and renews permits |
 //! | `reservations` | handles reservations |
 //! | `report` | encodes the response to a check as JSON |
+//! | `tail` | shows rejected requests to watchers |
 //! | `health` | responds to probes |
 
 pub mod api;
@@ -69,5 +70,7 @@ pub mod checks;
 mod permits;
 
 mod reservations;
+
+mod tail;
 
 pub use hosts::{AllowedHosts, HostsError};

@@ -6,7 +6,9 @@
 
 use serde_json::{Value, json};
 use tollkeeper_engine::permit::PermitId;
-use tollkeeper_service::{ItemOutcome, RequestBatch};
+use tollkeeper_service::ItemOutcome;
+
+use crate::error_subject::ErrorSubject;
 
 use super::checks::{HasDecider, ITEMS_MAX};
 use super::json::{Fields, permit_id};
@@ -32,7 +34,7 @@ pub(super) async fn release<P: HasDecider>(port: &P, request: HttpRequest) -> Ht
     };
     let ids: Vec<PermitId> = permits.iter().map(permit_id).collect::<Result<_, _>>()?;
 
-    let mut batch = RequestBatch::new(port.decider());
+    let mut batch = request.new_batch(port.decider());
     let items: Vec<usize> =
         ids.into_iter().map(|id| request.access.release(&mut batch, id)).collect();
     batch.decide().await;
@@ -48,7 +50,7 @@ pub(super) async fn release<P: HasDecider>(port: &P, request: HttpRequest) -> Ht
 pub(super) async fn renew<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
     let mut fields = Fields::parse(&request.body)?.reject_unknown(&["permit", "lease_ms"])?;
     let id = permit_id(&fields.take("permit").unwrap_or_default())?;
-    let mut batch = RequestBatch::new(port.decider());
+    let mut batch = request.new_batch(port.decider());
     let item = request.access.renew(&mut batch, id, lease(&mut fields)?);
     batch.decide().await;
     match batch.item(item).outcome() {
@@ -58,7 +60,8 @@ pub(super) async fn renew<P: HasDecider>(port: &P, request: HttpRequest) -> Http
             "held": left.is_some(),
             "expires_after_ms": left.map_or(0, |left| left.get() / 1_000_000),
         }))),
-        ItemOutcome::BadLease(error) => Err(HttpError::bad_request("BAD_LIMIT", error.to_string())),
+        ItemOutcome::BadLease(error) => Err(HttpError::bad_request("BAD_LIMIT", error.to_string())
+            .with_subject(ErrorSubject::Outcome)),
         other => Err(update_error(&other)),
     }
 }

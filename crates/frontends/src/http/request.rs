@@ -6,7 +6,7 @@ use hyper::body::{Bytes, Incoming};
 use hyper::http::request::Parts;
 use hyper::{Method, Uri, Version};
 use tollkeeper_policy::{Handle, Permissions};
-use tollkeeper_service::{AuditEntry, Author, Service};
+use tollkeeper_service::{AuditEntry, Author, RequestBatch, Service, SharedDecider};
 
 use crate::access::Access;
 use crate::endpoints::Peer;
@@ -51,7 +51,13 @@ pub struct HttpRequest {
 impl HttpRequest {
     /// Checks that the client has the `needed` permissions for the API of `handle`.
     pub fn authorize(&self, needed: Permissions, handle: &Handle) -> Result<(), HttpError> {
-        self.access.check(needed, handle).map_err(HttpError::from)
+        let allowed = self.access.check(needed, handle);
+        allowed.map_err(|error| HttpError::from(error).for_api(handle.api()))
+    }
+
+    /// Creates an empty batch for this client's requests.
+    pub fn new_batch(&self, decider: &Arc<SharedDecider>) -> RequestBatch {
+        RequestBatch::for_client(decider, self.peer.ip())
     }
 
     /// Returns the principal and address to which this request's changes are attributed.

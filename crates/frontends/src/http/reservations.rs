@@ -11,7 +11,9 @@ use serde_json::{Map, Value, json};
 use tollkeeper_engine::reservation::{Amount, Meter, Receipt, ReservationId, Step};
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_policy::{Permissions, follow_up_amounts};
-use tollkeeper_service::{CheckError, ItemOutcome, RequestBatch};
+use tollkeeper_service::{CheckError, ItemOutcome};
+
+use crate::error_subject::ErrorSubject;
 
 use super::check_request::{CheckRequest, FIELDS, take_costs, unknown_meter};
 use super::checks::{HasDecider, set_idempotency_key, take_idempotency_key};
@@ -30,7 +32,7 @@ pub(super) async fn reserve<P: HasDecider>(port: &P, request: HttpRequest) -> Ht
     let id = take_idempotency_key(&mut fields)?;
     let check = CheckRequest::from_fields(fields)?;
 
-    let mut batch = RequestBatch::new(port.decider());
+    let mut batch = request.new_batch(port.decider());
     let loaded = Arc::clone(batch.loaded());
     let prepared = check.prepare(&loaded.policy)?;
     let handle = prepared.handle;
@@ -99,7 +101,7 @@ async fn update_reservation(
     step: Step,
     named_costs: &[(String, u64)],
 ) -> HttpResult {
-    let mut batch = RequestBatch::new(port.decider());
+    let mut batch = request.new_batch(port.decider());
     let index = request.access.update_reservation(&mut batch, step);
     batch.decide().await;
     let outcome = batch.item(index).outcome();
@@ -129,7 +131,7 @@ pub(super) fn update_error(outcome: &ItemOutcome<'_>) -> HttpError {
         _ if error.is_caller_error() => StatusCode::BAD_REQUEST,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
-    HttpError::new(status, error.code(), error.to_string())
+    HttpError::new(status, error.code(), error.to_string()).with_subject(ErrorSubject::Outcome)
 }
 
 fn receipt_json<'a>(receipt: &Receipt, meters: impl Iterator<Item = &'a str>) -> Value {

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use hyper::StatusCode;
 use hyper::body::Bytes;
 use serde::Serialize;
+use tokio::sync::mpsc;
 use tollkeeper_engine::batch::SubmitError;
 use tollkeeper_engine::billing::credits::CreditChangeError;
 use tollkeeper_engine::session::SessionError;
@@ -14,17 +15,19 @@ use tollkeeper_policy::{CustomerError, Handle, printable, printable_lines};
 use tollkeeper_service::{ChangeError, CheckError, ClusterError, NotSaved, RowsError};
 
 use crate::access::AccessError;
+use crate::error_subject::ErrorSubject;
 
 use super::error_report::{ErrorReport, ErrorResponse};
 use super::headers::Headers;
 
-/// A response with a fully buffered body.
 #[derive(Debug)]
 pub struct HttpResponse {
     pub(super) status: StatusCode,
     /// The connection adds `content-length`, and `date` unless it is already set.
     pub headers: Headers,
     pub(super) body: Bytes,
+    /// Replaces `body`. Only a port without the fast path supports this.
+    pub(super) stream: Option<mpsc::Receiver<Bytes>>,
 }
 
 impl HttpResponse {
@@ -51,7 +54,13 @@ pub fn respond(
     let mut headers = Headers::default();
     headers.push("content-type", content_type);
     headers.push("cache-control", "no-store");
-    HttpResponse { status, headers, body: body.into() }
+    HttpResponse { status, headers, body: body.into(), stream: None }
+}
+
+/// Builds a 200 response whose body continues until `chunks` closes. The receiver is dropped when
+/// the connection ends.
+pub fn respond_stream(content_type: &'static str, chunks: mpsc::Receiver<Bytes>) -> HttpResponse {
+    HttpResponse { stream: Some(chunks), ..respond(StatusCode::OK, content_type, Bytes::new()) }
 }
 
 /// Builds a 200 response with `value` as JSON.
@@ -80,14 +89,24 @@ pub struct HttpError {
     pub(super) status: StatusCode,
     pub report: ErrorReport,
     /// The value of the `Allow` header, for a 405.
-    allow: Option<String>,
+    allow: Option<Box<str>>,
+    pub(super) subject: ErrorSubject,
 }
 
 impl HttpError {
     /// Creates an error with a machine-readable `code` and a human-readable `message`.
     pub fn new(status: StatusCode, code: &str, message: impl Into<String>) -> Self {
         let report = ErrorReport { code: code.to_owned(), message: message.into() };
-        Self { status, report, allow: None }
+        Self { status, report, allow: None, subject: ErrorSubject::Unknown }
+    }
+
+    pub(super) fn with_subject(self, subject: ErrorSubject) -> Self {
+        Self { subject, ..self }
+    }
+
+    /// Marks the error as rejecting a request for the API `name`.
+    pub(super) fn for_api(self, name: &str) -> Self {
+        self.with_subject(ErrorSubject::Api(name.into()))
     }
 
     /// Creates a 400 error. Use the binary protocol's `code` if there is one.
@@ -113,12 +132,12 @@ impl HttpError {
             }
             _ => StatusCode::BAD_REQUEST,
         };
-        Self::new(status, &code, message)
+        Self::new(status, &code, message).with_subject(ErrorSubject::Outcome)
     }
 
     pub(super) fn method_not_allowed(message: String, allowed: String) -> Self {
         let error = Self::new(StatusCode::METHOD_NOT_ALLOWED, "METHOD_NOT_ALLOWED", message);
-        Self { allow: Some(allowed), ..error }
+        Self { allow: Some(allowed.into()), ..error }
     }
 
     pub(super) fn into_response(mut self) -> HttpResponse {
@@ -126,7 +145,7 @@ impl HttpError {
         self.report.message = printable_lines(&self.report.message);
         let mut response = json_with_status(self.status, &ErrorResponse { error: self.report });
         if let Some(allow) = self.allow {
-            response.headers.push("allow", allow);
+            response.headers.push("allow", &*allow);
         }
         response
     }

@@ -5,6 +5,8 @@ use std::pin::Pin;
 use hyper::StatusCode;
 use tollkeeper_policy::Permissions;
 
+use crate::error_subject::ErrorSubject;
+
 use super::json::excerpt;
 use super::request::HttpRequest;
 use super::response::{HttpError, HttpResult};
@@ -40,7 +42,7 @@ pub struct HttpRoute<P: 'static> {
     /// `None` matches any method.
     method: Option<&'static str>,
     /// May end in a parameter, as in `/v1/authorize/{api}`.
-    path: &'static str,
+    pub(super) path: &'static str,
     /// The part of `path` before the first parameter. `None` if there is no parameter.
     prefix: Option<&'static str>,
     /// `None` if the route does not read a body. Otherwise the body must be JSON.
@@ -164,12 +166,15 @@ pub(super) fn find<'r, P>(
         allowed.extend(route.method);
     }
 
+    let subject = ErrorSubject::Path(path.into());
     let path = excerpt(path);
     if allowed.is_empty() {
         let mut paths: Vec<&str> = routes.iter().map(|route| route.path).collect();
         paths.dedup();
         let message = format!("there is no path `{path}`, there are {}", paths.join(", "));
-        return Err(HttpError::new(StatusCode::NOT_FOUND, "NOT_FOUND", message));
+        return Err(
+            HttpError::new(StatusCode::NOT_FOUND, "NOT_FOUND", message).with_subject(subject)
+        );
     }
 
     let method = excerpt(method);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use hyper::body::Bytes;
 use hyper::{Method, StatusCode, Version};
 use tollkeeper_policy::{Permissions, Principals};
-use tollkeeper_service::{TokenValidity, UnservedCause};
+use tollkeeper_service::{SharedDecider, TokenValidity, UnservedCause};
 
 use crate::Client;
 use crate::access::Access;
@@ -28,6 +28,7 @@ use super::port_limits::PortLimits;
 use super::request::{Head, HttpRequest, RequestBody};
 use super::response::{HttpError, HttpResponse, HttpResult};
 use super::route::{HttpRoute, find};
+use super::tail;
 
 /// A longer body makes the connection's buffer grow.
 const LONG_BODY_BYTES: usize = 7 * 1024;
@@ -77,6 +78,11 @@ pub trait Port: Sized + 'static {
 
     fn record_request(&self, method: &Method, is_probe: bool, is_error: bool);
 
+    /// Returns the decider through which watchers see rejected requests, if the port has one.
+    fn watched_decider(&self) -> Option<&SharedDecider> {
+        None
+    }
+
     /// Counts a connection that was closed because of a protocol error, a timeout or eviction.
     fn record_dropped(&self) {}
 }
@@ -95,8 +101,14 @@ pub async fn handle_request<P: Port>(
     let is_probe = route.as_ref().is_ok_and(|route| route.is_probe);
     let is_for_proxy = route.as_ref().is_ok_and(|route| route.is_for_proxy());
     let is_check = route.as_ref().is_ok_and(|route| route.permissions == Permissions::CHECK);
+    let route_path = route.as_ref().ok().map(|route| route.path);
 
     let result = dispatch(port, client, slot, route, head, body).await;
+    if let Err(error) = &result
+        && let Some(decider) = port.watched_decider()
+    {
+        tail::record_rejection(decider, client.borrow().address.ip(), route_path, error);
+    }
     match &result {
         Err(error) if is_grpc && error.status == StatusCode::NOT_FOUND => {
             client.borrow().reporter.report(UnservedCause::WrongProtocol, &"a client speaks gRPC");

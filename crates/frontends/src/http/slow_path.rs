@@ -6,17 +6,19 @@
 use std::convert::Infallible;
 use std::error::Error;
 use std::future::poll_fn;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use http_body_util::Full;
-use hyper::body::{Bytes, Incoming};
+use http_body_util::{Either, Full};
+use hyper::body::{Body, Bytes, Frame, Incoming};
 use hyper::rt::Executor;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use tokio::sync::mpsc;
 
 use crate::socket::Socket;
 
@@ -68,7 +70,7 @@ async fn handle_request(
     context: Rc<ConnectionContext>,
     limits: &PortLimits,
     request: Request<Incoming>,
-) -> Result<Response<Full<Bytes>>, Infallible> {
+) -> Result<Response<Either<Full<Bytes>, StreamBody>>, Infallible> {
     // Otherwise hyper would serve hundreds of pipelined requests before the runtime polls for I/O.
     if context.begin_request().is_multiple_of(limits.requests_per_yield) {
         tokio::task::yield_now().await;
@@ -77,10 +79,27 @@ async fn handle_request(
     let port_response =
         context.port.handle_request(&context, head.into(), RequestBody::Streaming(body)).await;
 
-    let mut response = Response::new(Full::new(port_response.body));
+    let mut response = Response::new(match port_response.stream {
+        None => Either::Left(Full::new(port_response.body)),
+        Some(chunks) => Either::Right(StreamBody(chunks)),
+    });
     *response.status_mut() = port_response.status;
     port_response.headers.append_to(response.headers_mut());
     Ok(response)
+}
+
+struct StreamBody(mpsc::Receiver<Bytes>);
+
+impl Body for StreamBody {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        self.0.poll_recv(context).map(|chunk| chunk.map(|chunk| Ok(Frame::data(chunk))))
+    }
 }
 
 fn classify_error(error: &(dyn Error + 'static)) -> ConnectionError {

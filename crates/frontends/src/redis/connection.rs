@@ -314,7 +314,8 @@ impl Connection {
             && self.lockstep.join().await;
 
         loop {
-            let mut batch = RequestBatch::new(&self.decider);
+            let mut batch =
+                RequestBatch::for_client(&self.decider, self.session.client.address.ip());
             let mut progress = self.parse(&mut batch);
             self.account_pending(&batch, progress);
             if !batch.is_empty() {

@@ -63,6 +63,8 @@ mod builtin;
 
 mod info;
 
+mod tail;
+
 mod session;
 
 mod store_replies;

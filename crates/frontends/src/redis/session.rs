@@ -12,6 +12,7 @@ use tollkeeper_policy::Permissions;
 use tollkeeper_service::{Intent, RequestBatch, Service, UnservedCause};
 
 use crate::Client;
+use crate::access::AccessError;
 
 use super::check;
 use super::error::{ArgumentError, CommandError};
@@ -20,6 +21,7 @@ use super::queue::{QueuedReply, ReplyQueue};
 use super::relocation::Relocation;
 use super::reply::Version;
 use super::reservation;
+use super::tail;
 use super::throttle::{self, LastQuota, Throttle};
 use super::transaction::Transaction;
 
@@ -253,6 +255,8 @@ impl Session {
             if !matches!(&upper[..], b"PING" | b"CLIENT" | b"COMMAND" | b"INFO") {
                 let detail = "a client sends commands without a password or a certificate";
                 self.client.reporter.report(UnservedCause::NotAllowed, &detail);
+                let error = AccessError::UnknownClient.into();
+                tail::record_rejection(service, self.client.address.ip(), arguments, &error);
             }
             queue.push_error("NOAUTH Authentication required.");
             return NextAction::Continue;
@@ -309,7 +313,10 @@ impl Session {
         };
         match added {
             Ok(reply) => queue.push(reply),
-            Err(error) => self.reject(&error, queue),
+            Err(error) => {
+                tail::record_rejection(service, self.client.address.ip(), arguments, &error);
+                self.reject(&error, queue);
+            }
         }
         NextAction::Continue
     }

@@ -76,6 +76,8 @@ mod denial_spans;
 
 mod samples;
 
+mod tail;
+
 mod redis;
 
 pub(super) mod redis_requests;

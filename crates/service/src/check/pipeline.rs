@@ -11,6 +11,7 @@ use std::sync::Arc;
 use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::time::{Now, Timestamp};
 
+use crate::observe::tail::Caller;
 use crate::{Core, LoadedPolicy, Service};
 
 use super::consensus::PendingRequests;
@@ -25,6 +26,8 @@ pub struct RequestPipeline {
     pub loaded: Arc<LoadedPolicy>,
     /// When the requests were read.
     pub read_at: Timestamp,
+    /// The sender of a [`RequestBatch`](crate::RequestBatch), for watchers.
+    pub(super) caller: Option<Caller>,
     /// Boxed, because most requests are decided immediately and do not need this space.
     pending: Option<Box<PendingRequests>>,
 }
@@ -32,7 +35,7 @@ pub struct RequestPipeline {
 impl RequestPipeline {
     /// Creates a pipeline under the current policy.
     pub fn new(core: &Core, read_at: Timestamp) -> Self {
-        Self { loaded: core.policy.load_full(), read_at, pending: None }
+        Self { loaded: core.policy.load_full(), read_at, caller: None, pending: None }
     }
 
     /// Submits the requests that need the log, and returns whether there were any.

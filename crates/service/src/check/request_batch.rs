@@ -16,6 +16,7 @@ use tollkeeper_platform::clock::LocalClock;
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_policy::{Handle, Principals, RenderedReply};
 
+use crate::observe::tail::Caller;
 use crate::{
     CheckError, DISCONNECTED_EARLY, LoadedPolicy, RawIdempotencyKey, Service, TokenValidity,
     UnservedCause,
@@ -154,8 +155,24 @@ impl Drop for RequestBatch {
 impl RequestBatch {
     /// Creates an empty batch under the current policy.
     pub fn new(decider: &Arc<SharedDecider>) -> Self {
+        Self::with_caller(decider, Caller::internal)
+    }
+
+    /// Creates an empty batch for the requests of the client at `address`.
+    pub fn for_client(decider: &Arc<SharedDecider>, address: IpAddr) -> Self {
+        Self::with_caller(decider, |protocol| Caller::new(protocol, address))
+    }
+
+    /// Creates an empty batch for the forward-auth requests of the proxy at `address`.
+    pub fn for_proxy(decider: &Arc<SharedDecider>, address: IpAddr) -> Self {
+        Self::with_caller(decider, |_| Caller::forward_auth(address))
+    }
+
+    #[inline]
+    fn with_caller(decider: &Arc<SharedDecider>, caller: impl FnOnce(Protocol) -> Caller) -> Self {
         let mut inner = decider.lock();
-        let pipeline = RequestPipeline::new(&inner.decider.service, Timestamp::default());
+        let mut pipeline = RequestPipeline::new(&inner.decider.service, Timestamp::default());
+        pipeline.caller = Some(caller(inner.decider.cells.protocol()));
         let requests = Some(inner.spare.pop().unwrap_or_default());
         Self { decider: Arc::clone(decider), pipeline, requests }
     }
@@ -281,6 +298,9 @@ fn finish<F: FnMut() -> Now>(
             decider.decide(requests, index, view, clock);
         }
         decider.end_batch();
+        if decider.service.tail().is_watched() {
+            decider.tail_requests(pipeline.caller, requests, view.loaded);
+        }
     });
 }
 

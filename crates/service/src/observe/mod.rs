@@ -9,6 +9,7 @@
 //! | `cluster_status` | the status of the cluster's nodes |
 //! | `denial_log` | samples of denials, for the server log |
 //! | [`denial_spans`] | the history of who was denied and when |
+//! | [`tail`] | each request, while an operator watches |
 //! | `unserved` | connections and calls that got no decision |
 //! | `audit` | who changed what |
 //! | `webhook_events` | subjects that reached a percentage of their quota |
@@ -23,6 +24,8 @@ pub(super) mod denial_log;
 pub mod denial_spans;
 
 mod mailbox;
+
+pub mod tail;
 
 pub(super) mod unserved;
 
@@ -43,6 +46,7 @@ use activity::{Activity, ClusterQuery, Monitor, Sampler};
 use audit::AuditLog;
 use denial_log::DenialLog;
 use denial_spans::DenialSpans;
+use tail::{Tail, Watchers};
 use webhook_events::WebhookEvents;
 
 pub use redis::RedisOverview;
@@ -53,6 +57,7 @@ pub(super) struct ObserveContext {
     activity: Activity,
     denials: DenialLog,
     denial_spans: DenialSpans,
+    watchers: Arc<Watchers>,
     audit: AuditLog,
     webhook_events: WebhookEvents,
 }
@@ -64,6 +69,7 @@ impl ObserveContext {
             activity: Activity::default(),
             denials: DenialLog::new(),
             denial_spans: DenialSpans::new(seed),
+            watchers: Arc::new(Watchers::new(seed)),
             audit: AuditLog::default(),
             webhook_events: WebhookEvents::new(seed),
         }
@@ -83,6 +89,11 @@ impl Service {
 
     pub fn denial_spans(&self) -> &DenialSpans {
         &self.observe.denial_spans
+    }
+
+    #[inline]
+    pub fn tail(&self) -> Tail<'_> {
+        Tail { core: &self.core, watchers: &self.observe.watchers }
     }
 
     pub fn audit(&self) -> &AuditLog {

@@ -2,10 +2,10 @@
 //! that appear. Most steps are in `steps.txt`.
 
 use std::collections::BTreeSet;
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use serde_json::Value;
 use tollkeeper_testkit::{Directory, Fleet, StartingDaemon, command_for, eventually, http, run};
@@ -246,6 +246,22 @@ impl User<'_> {
         for step in ["admin GET /v1/status", "status |"] {
             self.await_answer_under_load(step, is_complete);
         }
+        self.watch_a_check();
+    }
+
+    /// Records the line of one check, if the binary has the command `tail`.
+    fn watch_a_check(&mut self) {
+        let mut tail = self.command("tail --api idle --json");
+        let mut tail = tail.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut notes = BufReader::new(tail.stderr.take().unwrap()).lines().map_while(Result::ok);
+        if notes.any(|note| note.contains("watching")) {
+            run(&mut self.command("check idle / user=ann"));
+            let line = BufReader::new(tail.stdout.take().unwrap()).lines().next().unwrap();
+            let line = serde_json::from_str(&line.unwrap()).unwrap();
+            record_fields(&mut self.found, "answer command tail", "", &line);
+        }
+        let _ = tail.kill();
+        tail.wait().unwrap();
     }
 
     /// Waits for the parts of `top` that describe recent checks, and for `more_parts`.

@@ -18,10 +18,10 @@ use tollkeeper_protocol::usage::{Usage, UsageAnswer};
 use tollkeeper_protocol::{Envelope, Flags, Frame, Message, Op, RequestId};
 use tollkeeper_service::{Attempt, BadChargeTime, Intent, LoadedPolicy, Requests, UnservedCause};
 
+use crate::Client;
 use crate::access::Access;
 use crate::binary::convert;
 use crate::caller_limits::caller_limits;
-use crate::reporter::UnservedReporter;
 
 use super::error::{RequestError, encode_error, truncate_message};
 use super::queue::{QueuedReply, ReplyQueue, ReplySource};
@@ -58,6 +58,7 @@ impl Session {
             Err(error) => Err(RequestError::Decode(error)),
         };
         if let Err(error) = parsed {
+            context.tail_error(&self.client, message.op, error);
             self.reject(queue, call, message.op, error, has_reply);
         }
         has_reply
@@ -202,10 +203,7 @@ impl Session {
                 let _ = queue.push_encoded(|out| reply.encode(envelope, out));
             }
             Request::Prepare(prepare) => {
-                let access = self.client.cached_access();
-                let reporter = &self.client.reporter;
-                queue
-                    .push_encoded(|out| context.prepare(access, reporter, &prepare, envelope, out));
+                queue.push_encoded(|out| context.prepare(&self.client, &prepare, envelope, out));
             }
             Request::Batch(batch) => self.parse_batch(queue, context, call, message, batch),
             Request::Hello(_) => return Err(RequestError::DuplicateHello),
@@ -237,6 +235,7 @@ impl Session {
                 .and_then(|request| self.add_request(queue, context, call_id, &item, &request));
             if let Err(error) = added {
                 self.protocol_errors += usize::from(error.code().is_protocol_error());
+                context.tail_error(&self.client, item.op, error);
                 queue.push_error(call_id, item.op, error);
             }
         }
@@ -509,13 +508,13 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
 
     fn prepare(
         &self,
-        access: &Access,
-        reporter: &UnservedReporter,
+        client: &Client,
         prepare: &request::Prepare<'_>,
         envelope: Envelope,
         out: &mut Vec<u8>,
     ) {
         let request::Prepare { api, class } = *prepare;
+        let (access, reporter) = (client.cached_access(), &client.reporter);
         let policy = &self.view.loaded.policy;
         let Some(handle) = policy.find_handle(api, class) else {
             self.decider.cells.errors.add(1);
@@ -525,6 +524,7 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
                 let class = class.unwrap_or_default();
                 (Code::UnknownClass, format!("API `{api}` has no class `{class}`"))
             };
+            self.tail_prepare_error(client, api, code, &message);
             match access.is_known() {
                 true => reporter.report_unknown_name(&message),
                 false => reporter.report(UnservedCause::NotAllowed, &NOT_ALLOWED),
@@ -543,6 +543,7 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
                 true => access.api_error(handle).to_string(),
                 false => access.permission_error(Permissions::NONE).to_string(),
             };
+            self.tail_prepare_error(client, api, Code::Forbidden, &message);
             return encode_error(
                 &ErrorAnswer::new(Code::Forbidden, truncate_message(&message)),
                 envelope,

@@ -136,7 +136,7 @@ impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
     }
 
     /// Looks up and authorizes a handle, and caches it for the next check. Returns `None` if the
-    /// slow path has an error to report.
+    /// slow path has an error to report, or must keep the check's values for a watcher.
     #[inline(always)]
     fn authorized_handle(
         &mut self,
@@ -146,6 +146,9 @@ impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
         values: &Sparse<'_>,
     ) -> Option<AuthorizedHandle<'w>> {
         if self.last_handle.is_none_or(|last| (last.number, last.layout) != (number, layout)) {
+            if self.is_watched && self.decider.service.tail().try_divert_check() {
+                return None;
+            }
             let loaded = self.view.loaded;
             let handle = loaded.policy.handle(number).filter(|handle| handle.layout() == layout)?;
             if !access.has_permission(Permissions::CHECK) || !access.allows_api(handle) {

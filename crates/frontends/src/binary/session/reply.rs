@@ -162,6 +162,9 @@ impl Session {
             }
         }
         context.decider.end_batch();
+        if context.is_watched {
+            context.tail_replies(&self.client, queue);
+        }
     }
 
     /// Writes and dequeues the replies that were decided from quota shares. The items of a BATCH

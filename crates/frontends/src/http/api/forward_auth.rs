@@ -26,6 +26,7 @@ use crate::http::headers::Headers;
 use crate::http::json::excerpt;
 use crate::http::request::HttpRequest;
 use crate::http::response::{HttpError, HttpResponse, HttpResult};
+use crate::http::tail::record_rejection;
 
 use super::ApiPort;
 use super::forwarded::{AdviceSink, Value};
@@ -62,7 +63,7 @@ pub(super) enum RouteSelection {
 
 pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResult {
     check_ready(port, &request)?;
-    let mut batch = RequestBatch::new(&port.decider);
+    let mut batch = RequestBatch::for_proxy(&port.decider, request.peer.ip());
     let loaded = Arc::clone(batch.loaded());
     let named = path_parameters(&request);
     let for_nginx = named.strip_suffix("/nginx");
@@ -73,6 +74,7 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
     let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
     let check = Request { values: &values, costs: &costs };
     if let Some(error) = error {
+        record_rejection(&port.decider, request.peer.ip(), Some("/v1/authorize/{api}"), &error);
         advise(port, AdviceTopic::Header, &|| error.report.message.escape_debug().to_string());
         let message = "a header that describes the request is missing, repeated or not valid";
         let error = HttpError::bad_request(&error.report.code, message);
@@ -112,6 +114,7 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
         body: rendered
             .body()
             .map_or_else(Bytes::new, |body| Bytes::copy_from_slice(body.as_bytes())),
+        stream: None,
     };
     append_headers(port, &mut response.headers, handle, &rendered);
     if let Some(content_type) = rendered.content_type() {
@@ -264,7 +267,10 @@ pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
         request.parameter("then").map(|_| NginxConfig::from_request(&request)).transpose()?;
     let result = report_and_release(port, &request).await;
     let Some(nginx) = nginx else { return result };
-    let mut response = result.unwrap_or_else(HttpError::into_response);
+    let mut response = result.unwrap_or_else(|error| {
+        record_rejection(&port.decider, request.peer.ip(), Some("/v1/report/{api}"), &error);
+        error.into_response()
+    });
     // After a 503, nginx tries another node.
     if response.status != StatusCode::SERVICE_UNAVAILABLE {
         nginx.redirect(&mut response);
@@ -276,7 +282,7 @@ pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
 /// parameter.
 async fn report_and_release(port: &ApiPort, request: &HttpRequest) -> HttpResult {
     check_ready(port, request)?;
-    let mut batch = RequestBatch::new(&port.decider);
+    let mut batch = RequestBatch::for_proxy(&port.decider, request.peer.ip());
     let loaded = Arc::clone(batch.loaded());
     let (api, status) = api_and_status(path_parameters(request))?;
     let status = status.map(|status| grpc::reported_status(request, status));
@@ -356,10 +362,14 @@ pub(super) fn parse_request<'p, 'r>(
             "the peer {} is not a trusted proxy: start the daemon with --http-trusted",
             peer.ip()
         );
-        return Err(HttpError::new(StatusCode::FORBIDDEN, "FORBIDDEN", message));
+        return Err(for_named_api(
+            HttpError::new(StatusCode::FORBIDDEN, "FORBIDDEN", message),
+            api,
+        ));
     }
 
-    let handle = find_api(policy, head.uri.path(), api)?;
+    let handle =
+        find_api(policy, head.uri.path(), api).map_err(|error| for_named_api(error, api))?;
     request.authorize(Permissions::CHECK, handle)?;
 
     let status = status.and_then(|status| Some((handle.slot("status")?, status.as_bytes())));
@@ -385,7 +395,19 @@ pub(super) fn parse_request<'p, 'r>(
         error.get_or_insert(found);
         Vec::new()
     });
+    let error = error.map(|error| error.for_api(handle.api()));
     Ok(ForwardedRequest { handle, values, costs, error })
+}
+
+/// Marks `error` as rejecting a request for the API `named`. Omits the client's path, which some
+/// proxies append to the name.
+#[cold]
+fn for_named_api(error: HttpError, named: &str) -> HttpError {
+    match named.split_once('/') {
+        _ if named.is_empty() => error,
+        Some((api, _)) => error.for_api(&format!("{api}/...")),
+        None => error.for_api(named),
+    }
 }
 
 /// Returns the handle of the API `named`. The name may be empty if the policy has only one API.

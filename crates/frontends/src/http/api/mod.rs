@@ -120,6 +120,10 @@ impl Port for ApiPort {
         }
     }
 
+    fn watched_decider(&self) -> Option<&SharedDecider> {
+        Some(&self.decider)
+    }
+
     fn record_dropped(&self) {
         self.decider.count_dropped();
     }

@@ -35,6 +35,8 @@ pub(crate) struct Router {
     /// The trie. The root is at index 0.
     nodes: Vec<RouteNode>,
     words: usize,
+    /// The text of each route that was added.
+    patterns: Vec<Box<str>>,
     /// Whether a route or condition of the API names `HEAD`. If not, `HEAD` is normalized to `GET`.
     pub(crate) distinguishes_head: bool,
 }
@@ -57,6 +59,8 @@ struct RouteEnd {
     /// An index into `Router::methods`, or `None` for any method.
     method: Option<u16>,
     set: RouteSetId,
+    /// An index into `Router::patterns`.
+    pattern: u16,
 }
 
 impl RouteNode {
@@ -116,6 +120,7 @@ impl Default for Router {
             methods: Vec::new(),
             nodes: vec![RouteNode::default()],
             words: 0,
+            patterns: Vec::new(),
             distinguishes_head: false,
         }
     }
@@ -193,7 +198,9 @@ impl Router {
             node = next as usize;
         }
 
-        let end = RouteEnd { method, set };
+        // `ROUTES_MAX` bounds the number of routes, so the cast cannot truncate.
+        let end = RouteEnd { method, set, pattern: self.patterns.len() as u16 };
+        self.patterns.push(route.text().into());
         let node = &mut self.nodes[node];
         if route.ends_in_wildcard { node.wildcard_ends.push(end) } else { node.ends.push(end) }
     }
@@ -211,6 +218,45 @@ impl Router {
         if method == b"HEAD" {
             self.walk(0, rest, self.index_of(b"GET"), matched);
         }
+    }
+
+    pub(crate) fn has_routes(&self) -> bool {
+        !self.patterns.is_empty()
+    }
+
+    /// Returns the text of the most specific route that matches, for display. `method` and `path`
+    /// must be normalized.
+    pub(crate) fn matching_pattern(&self, method: &[u8], path: &[u8]) -> Option<&str> {
+        let segments = path.split(|byte| *byte == b'/').filter(|segment| !segment.is_empty());
+        let also = if method == b"HEAD" { b"GET" } else { method };
+        let named = [method, also].into_iter().filter_map(|method| self.index_of(method));
+        let methods: Vec<Option<u16>> = named.map(Some).chain([None]).collect();
+        let end = self.most_specific_end(0, segments, &methods)?;
+        self.patterns.get(usize::from(end.pattern)).map(|pattern| &**pattern)
+    }
+
+    /// Prefers a literal segment to a template, a parameter and a wildcard, from left to right, and
+    /// then the first of `methods`. The recursion is at most `ROUTE_SEGMENTS_MAX` deep.
+    fn most_specific_end<'p>(
+        &self,
+        node: u32,
+        mut segments: impl Iterator<Item = &'p [u8]> + Clone,
+        methods: &[Option<u16>],
+    ) -> Option<RouteEnd> {
+        let node = &self.nodes[node as usize];
+        let first_of = |ends: &[RouteEnd]| {
+            methods.iter().find_map(|method| ends.iter().find(|end| end.method == *method)).copied()
+        };
+        let exact = match segments.next() {
+            None => first_of(&node.ends),
+            Some(segment) => {
+                let templates = node.templates.iter().filter(|(known, _)| known.matches(segment));
+                let literal = node.literal_child(segment).into_iter();
+                let mut children = literal.chain(templates.map(|(_, next)| *next)).chain(node.any);
+                children.find_map(|child| self.most_specific_end(child, segments.clone(), methods))
+            }
+        };
+        exact.or_else(|| first_of(&node.wildcard_ends))
     }
 
     /// Returns the distinct bitmaps that `path` can produce. An empty `method` stands for any

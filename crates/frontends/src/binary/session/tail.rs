@@ -1,0 +1,85 @@
+//! Shows a session's requests to the watchers of `tollkeeper tail`.
+//!
+//! Up to a watcher's rate, plain checks take the slow path, where they keep their values. The rest
+//! stay on the fast path, and only count as dropped lines.
+
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_protocol::Op;
+use tollkeeper_protocol::status::Code;
+use tollkeeper_service::observe::tail::{Caller, Rejection, RequestKind, TailOutcome};
+
+use crate::Client;
+
+use super::SessionContext;
+use super::error::RequestError;
+use super::queue::{ReplyQueue, ReplySource};
+
+impl<F> SessionContext<'_, F> {
+    /// Shows the requests of `queue`, whose replies have been written.
+    #[cold]
+    pub(super) fn tail_replies(&self, client: &Client, queue: &ReplyQueue) {
+        let sources = queue.replies.iter().map(|reply| &reply.source);
+        let direct = sources.filter(|source| matches!(source, ReplySource::Direct(_))).count();
+        if direct > 0 {
+            self.decider.service.tail().record_skipped(direct);
+        }
+        if !queue.requests.is_empty() {
+            self.decider.tail_requests(Some(caller(client)), &queue.requests, self.view.loaded);
+        }
+    }
+
+    /// Shows a request that never reached the service.
+    #[cold]
+    pub(super) fn tail_error(&self, client: &Client, op: Op, error: RequestError) {
+        if !self.is_watched {
+            return;
+        }
+        let loaded = self.view.loaded;
+        let handle = match error {
+            RequestError::StaleHandle(number) | RequestError::Check(number, _) => {
+                loaded.policy.handle(number)
+            }
+            _ => None,
+        };
+        let outcome = match error {
+            RequestError::NotLeader(_) | RequestError::TooManyTiedPermits => TailOutcome::Error,
+            _ => TailOutcome::Invalid,
+        };
+        error.with_reply(loaded, None, |reply| {
+            let api = handle.map(|handle| handle.api());
+            let malformed = Rejection::new(request_kind(op), reply.message);
+            let rejection = Rejection { outcome, api, code: reply.code.name(), ..malformed };
+            self.decider.service.tail().record_rejection(caller(client), &rejection);
+        });
+    }
+
+    /// Shows a PREPARE that failed. A client sends no check for that API.
+    #[cold]
+    pub(super) fn tail_prepare_error(&self, client: &Client, api: &str, code: Code, message: &str) {
+        let malformed = Rejection::new(RequestKind::Prepare, message);
+        let rejection = Rejection { api: Some(api), code: code.name(), ..malformed };
+        self.decider.service.tail().record_rejection(caller(client), &rejection);
+    }
+}
+
+fn caller(client: &Client) -> Caller {
+    Caller::new(Protocol::Binary, client.address.ip())
+}
+
+fn request_kind(op: Op) -> RequestKind {
+    match op {
+        Op::CHECK | Op::CHECK_INLINE => RequestKind::Check,
+        Op::PEEK | Op::PEEK_INLINE => RequestKind::Peek,
+        Op::REPORT => RequestKind::Report,
+        Op::RESERVE => RequestKind::Reserve,
+        Op::PROLONG => RequestKind::Prolong,
+        Op::SETTLE => RequestKind::Settle,
+        Op::CANCEL => RequestKind::Cancel,
+        Op::RELEASE => RequestKind::Release,
+        Op::RENEW => RequestKind::Renew,
+        Op::ADJUST | Op::ADJUST_INLINE => RequestKind::Adjust,
+        Op::SET | Op::SET_INLINE => RequestKind::Set,
+        Op::PREPARE => RequestKind::Prepare,
+        _ => RequestKind::Unknown,
+    }
+}
