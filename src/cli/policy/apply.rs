@@ -286,7 +286,7 @@ impl Apply {
     ) -> (&'static str, ExitCode) {
         let client = &self.client;
         let previous = guarded.previous;
-        let keep = |verdict: WatchStatus| {
+        let record = |verdict: WatchStatus| {
             let request = self.request(files, Some(previous + 1));
             let request = ApplyPolicyRequest { watch: Some(verdict), ..request };
             if guarded.watch.is_recorded()
@@ -295,17 +295,18 @@ impl Apply {
                 error.print(&client.node);
                 print_warning("the history may lack this verdict");
             }
-            (verdict.name(), ExitCode::SUCCESS)
         };
         let undo = format!("`tollkeeper policy rollback {previous}` restores the earlier policy");
         match outcome {
             WatchOutcome::Passed(summary) => {
                 client.print_progress(&format!("keeping the policy: {summary}"));
-                keep(WatchStatus::Passed)
+                record(WatchStatus::Passed);
+                ("passed", ExitCode::SUCCESS)
             }
             WatchOutcome::Inconclusive(reason) => {
                 print_warning(&format!("{reason}; keeping the policy"));
-                keep(WatchStatus::Inconclusive)
+                record(WatchStatus::Inconclusive);
+                ("inconclusive", ExitCode::SUCCESS)
             }
             WatchOutcome::Superseded => {
                 ("superseded", fail(&format!("stopped watching: {}", client.conflict_text())))
