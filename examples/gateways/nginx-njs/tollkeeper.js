@@ -218,11 +218,12 @@ async function finish(r, status) {
     if (needsReport) {
         // If the client has disconnected, nginx ends the request after one call. So the report releases the permit.
         const reply = await send(r, 'report', String(reportedStatus(r, status)), permit);
-        if (reply.status !== 200) {
-            r.error('tollkeeper: no report: ' + reply.status + ' ' + reply.responseText);
+        if (reply.status === 200) {
+            return;
         }
+        r.error('tollkeeper: no report: ' + reply.status + ' ' + reply.responseText);
     }
-    // A release is idempotent. This one also covers a failed report, and a node older than 0.6.0.
+    // A release is idempotent, so this one can also cover a failed report.
     for (let tries = 0; permit && tries < TRIES_MAX; tries++) {
         const body = JSON.stringify({ permit: permit });
         const reply = await r.subrequest('/toll/release', { method: 'POST', body: body });
