@@ -31,6 +31,7 @@ mod outages;
 mod production;
 mod replayed;
 mod setup_errors;
+mod tail;
 mod three_nodes;
 mod unix;
 mod upstream;
