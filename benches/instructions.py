@@ -48,6 +48,17 @@ limit.denied = { on = "denied", per = ["team"], bucket = "1/day" }
 limit.calendar = { on = "calendar", per = ["team"], calendar = "100000/day" }
 """
 
+# What a real client asks for: a route, two limits and three headers. `bench --as-client` adds the idempotency key.
+JOB = """schema = 1
+[api.shop]
+log_attrs = ["team"]
+headers.preset = "x-ratelimit"
+class.read = ["GET /v1/items/*"]
+limit.rate = { on = "read", per = ["team"], bucket = "100/hour burst 50000" }
+limit.daily = { on = "read", per = ["team"], calendar = "500000/day" }
+"""
+JOB_REQUEST = "GET /v1/items/7"
+
 # The plan is used up by the first check, so credits pay.
 SELLING = """schema = 1
 [api.shop]
@@ -91,7 +102,8 @@ class Case(NamedTuple):
 SCRIPT = "local count = redis.call('INCR', KEYS[1]); redis.call('EXPIRE', KEYS[1], 999); return count + 0"
 TOLL_CHECK = redis("TOLL.CHECK", "shop", "GET", "/", "team", "TEAM")
 KEPT = POLICY.replace('calendar = "', 'keep = "35day", calendar = "')
-TWO_KEPT = POLICY.replace('fixed = "100000/day"', 'calendar = "100000/day", keep = "35day"')
+JOB_KEPT = JOB.replace('calendar = "', 'keep = "35day", calendar = "')
+JOB_DENIED = JOB.replace("100/hour burst 50000", "1/day")
 FULL_LIMIT = POLICY.replace('bucket = "1/s burst 100000" }', 'bucket = "100/day", max_keys = 1000 }')
 FROM_MEMORY = POLICY.replace("[api.shop]", '[api.shop]\nanswer = "memory"').replace("1/s", "9999/s")
 
@@ -101,10 +113,11 @@ CASES = [
     Case("two limits", "two"),
     Case("windows", "windows"),
     Case("sliding", "sliding"),
-    Case("client", "POST /", checks=100_000, as_client=True),
+    Case("client", JOB_REQUEST, policy=JOB, checks=100_000, as_client=True),
+    Case("client denied", JOB_REQUEST, policy=JOB_DENIED, checks=100_000, as_client=True),
     Case("cluster", nodes=3, has_data=True),
-    Case("cluster client", "POST /", nodes=3, has_data=True, checks=100_000, as_client=True),
-    Case("cluster kept", "POST /", nodes=3, has_data=True, policy=TWO_KEPT, checks=100_000, as_client=True),
+    Case("cluster client", JOB_REQUEST, nodes=3, has_data=True, policy=JOB, checks=100_000, as_client=True),
+    Case("cluster kept", JOB_REQUEST, nodes=3, has_data=True, policy=JOB_KEPT, checks=100_000, as_client=True),
     Case("full limit", policy=FULL_LIMIT, keys=100_000_000),
     Case("full limit client", "GET /", policy=FULL_LIMIT, keys=100_000_000, checks=100_000, as_client=True),
     Case("denied", "denied", has_data=True),
