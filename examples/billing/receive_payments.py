@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Receives payment webhooks, and grants or revokes prepaid credits. See docs/billing/selling.md.
+"""Receives payment webhooks, and grants or revokes prepaid credits. See docs/billing/payments.md.
 
 The receiver is stateless and idempotent. A grant uses the id of its order or Stripe payment intent, and a refund
 carries the cumulative amount, so events may be duplicated and arrive in any order.

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Sends each final usage total of one limit to a Stripe meter exactly once. See docs/billing/invoicing.md.
+"""Sends each final usage total of one limit to a Stripe meter exactly once. See docs/billing/stripe.md.
 
 Requires `tollkeeper` on the PATH, and the environment variables STRIPE_URL and STRIPE_API_KEY.
 Exits with 0 on success, 1 if manual action is needed, and 2 on an error.

@@ -1,4 +1,4 @@
-"""Runs the blocks of docs/billing/selling.md, and the move from a `level` in the upgrade notes of 0.4.0."""
+"""Runs the blocks of docs/billing/selling.md and payments.md, and the move from a `level` in the upgrade notes of 0.4.0."""
 
 import base64
 import calendar
@@ -21,7 +21,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 # The server's clock only goes forward, so the guide's dates move with the year.
 YEAR = time.gmtime().tm_year + 1
-GUIDE = (ROOT / "docs/billing/selling.md").read_text("utf-8")
+GUIDE = "".join((ROOT / "docs/billing" / page).read_text("utf-8") for page in ("selling.md", "payments.md"))
 GUIDE = re.sub(r"\b(202[68])-", lambda year: f"{int(year[1]) - 2026 + YEAR}-", GUIDE)
 NOTES = (ROOT / "docs/operating/upgrade-notes/0.4.0.md").read_text("utf-8")
 MOVE = NOTES.split("### Credits as a level")[1].split("\n## ")[0]

@@ -1,4 +1,4 @@
-"""Sends Stripe's events to the receiver of docs/billing/selling.md, before a real server."""
+"""Sends Stripe's events to the receiver of docs/billing/payments.md, before a real server."""
 
 import hmac
 import json
