@@ -1,4 +1,4 @@
-# Creates a new cluster from the only surviving volume. docs/operating/kubernetes.md has the steps. Fill in
+# Creates a new cluster from the only surviving volume. docs/reference/kubernetes.md has the steps. Fill in
 # YOUR_IMAGE, LOST_SEATS (such as 1,2) and SURVIVOR (such as tollkeeper-2).
 apiVersion: v1
 kind: Pod
