@@ -68,4 +68,10 @@ public record Reply(int status, List<Header> headers, byte[] body) {
   public int hashCode() {
     return Objects.hash(status, headers, Arrays.hashCode(body));
   }
+
+  @Override
+  public String toString() {
+    return "Reply[status=%s, headers=%s, body=%s]"
+        .formatted(status, headers, new String(body, UTF_8));
+  }
 }

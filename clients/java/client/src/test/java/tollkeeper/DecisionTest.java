@@ -11,6 +11,13 @@ import org.junit.jupiter.api.Test;
 
 /** Tests the decisions that users build for their unit tests. */
 class DecisionTest {
+  @Test
+  void replyPrintsItsBodyAsText() {
+    assertEquals(
+        "Reply[status=429, headers=[Header[name=Content-Type, value=text/plain]], body=später]",
+        Reply.of(429, "text/plain", "später").toString());
+  }
+
   private static final Duration WAIT = Duration.ofSeconds(3);
 
   @Test
