@@ -5,6 +5,9 @@ import static org.assertj.core.api.Assertions.assertThat;
 import java.time.Duration;
 import java.util.List;
 import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.extension.ExtendWith;
+import org.springframework.boot.test.system.CapturedOutput;
+import org.springframework.boot.test.system.OutputCaptureExtension;
 import org.springframework.test.context.TestPropertySource;
 import tollkeeper.junit.TollkeeperServer;
 
@@ -16,6 +19,7 @@ import tollkeeper.junit.TollkeeperServer;
       "tollkeeper.filter.exempt-probes=false",
       "tollkeeper.login.api=logins"
     })
+@ExtendWith(OutputCaptureExtension.class)
 abstract class TwoFiltersTest extends WebTest {
   @Test
   void principalIsLimitedUntilTheWindowEnds(TollkeeperServer server) {
@@ -31,6 +35,11 @@ abstract class TwoFiltersTest extends WebTest {
       assertThat(logIn("/login", name, "wrong").statusCode()).isEqualTo(302);
     }
     assertThat(logIn("/%6Cogin", "ann", "right").statusCode()).isEqualTo(429);
+  }
+
+  @Test
+  void startupWarnsThatHttpBasicBypassesTheLockout(CapturedOutput output) {
+    assertThat(output).containsOnlyOnce("HTTP Basic bypasses").doesNotContain("no form login");
   }
 
   @Test

@@ -1,5 +1,7 @@
 package tollkeeper.spring;
 
+import java.util.EnumSet;
+import java.util.Set;
 import org.springframework.beans.BeansException;
 import org.springframework.beans.DirectFieldAccessor;
 import org.springframework.beans.factory.ListableBeanFactory;
@@ -10,8 +12,10 @@ import org.springframework.security.web.server.authentication.AuthenticationWebF
 import org.springframework.security.web.server.authentication.ServerAuthenticationFailureHandler;
 import org.springframework.security.web.server.authentication.ServerAuthenticationSuccessHandler;
 import org.springframework.security.web.server.authentication.ServerFormLoginAuthenticationConverter;
+import org.springframework.security.web.server.authentication.ServerHttpBasicAuthenticationConverter;
 import org.springframework.web.server.ServerWebExchange;
 import tollkeeper.Login;
+import tollkeeper.spring.LoginForm.Mechanism;
 
 /**
  * Sets an exchange's {@link Login} result for Spring Security's form login. In WebFlux, Spring
@@ -29,16 +33,24 @@ final class ReactiveLogins implements SmartInitializingSingleton {
 
   @Override
   public void afterSingletonsInstantiated() {
+    Set<Mechanism> enabled = EnumSet.noneOf(Mechanism.class);
     for (SecurityWebFilterChain chain : beans.getBeanProvider(SecurityWebFilterChain.class)) {
-      chain.getWebFilters().ofType(AuthenticationWebFilter.class).subscribe(this::observe);
+      chain
+          .getWebFilters()
+          .ofType(AuthenticationWebFilter.class)
+          .subscribe(filter -> observe(filter, enabled));
     }
+    form.warnAboutMechanisms(enabled);
   }
 
-  private void observe(AuthenticationWebFilter filter) {
+  private void observe(AuthenticationWebFilter filter, Set<Mechanism> enabled) {
     try {
       var fields = new DirectFieldAccessor(filter);
-      if (fields.getPropertyValue("authenticationConverter")
-          instanceof ServerFormLoginAuthenticationConverter) {
+      Object converter = fields.getPropertyValue("authenticationConverter");
+      if (converter instanceof ServerHttpBasicAuthenticationConverter) {
+        enabled.add(Mechanism.BASIC);
+      } else if (converter instanceof ServerFormLoginAuthenticationConverter) {
+        enabled.add(Mechanism.FORM);
         wrap(
             filter,
             (ServerAuthenticationSuccessHandler)

@@ -7,6 +7,8 @@ import jakarta.servlet.ServletRequest;
 import jakarta.servlet.ServletResponse;
 import jakarta.servlet.http.HttpServletRequest;
 import java.io.IOException;
+import java.util.EnumSet;
+import java.util.Set;
 import org.springframework.beans.BeansException;
 import org.springframework.beans.DirectFieldAccessor;
 import org.springframework.beans.factory.ListableBeanFactory;
@@ -22,8 +24,10 @@ import org.springframework.security.web.SecurityFilterChain;
 import org.springframework.security.web.authentication.AbstractAuthenticationProcessingFilter;
 import org.springframework.security.web.authentication.AuthenticationFailureHandler;
 import org.springframework.security.web.authentication.UsernamePasswordAuthenticationFilter;
+import org.springframework.security.web.authentication.www.BasicAuthenticationFilter;
 import org.springframework.util.Assert;
 import tollkeeper.Login;
+import tollkeeper.spring.LoginForm.Mechanism;
 
 /**
  * Sets a request's {@link Login} result from Spring Security's authentication events. An event does
@@ -48,13 +52,18 @@ final class ServletLogins
 
   @Override
   public void afterSingletonsInstantiated() {
+    Set<Mechanism> enabled = EnumSet.noneOf(Mechanism.class);
     for (SecurityFilterChain chain : beans.getBeanProvider(SecurityFilterChain.class)) {
       for (Filter filter : chain.getFilters()) {
         if (filter instanceof UsernamePasswordAuthenticationFilter formFilter) {
+          enabled.add(Mechanism.FORM);
           observeFailures(formFilter);
+        } else if (filter instanceof BasicAuthenticationFilter) {
+          enabled.add(Mechanism.BASIC);
         }
       }
     }
+    form.warnAboutMechanisms(enabled);
   }
 
   @Override
