@@ -5,7 +5,9 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.IntConsumer;
@@ -18,6 +20,8 @@ import java.util.regex.Pattern;
  */
 public final class HttpLimiter {
   private static final String CHECKS_ATTRIBUTE = "tollkeeper.checks";
+  private static final int UNUSED_NAMES_MAX = 64;
+  private static final Set<String> ROUTE_ATTRIBUTES = Set.of("method", "path");
   private static final Pattern ADDRESS_SEPARATORS = Pattern.compile("[ \\t,;=\"\\[\\]]+");
   private static final List<String> PROXY_HEADERS =
       List.of("X-Forwarded-For", "Forwarded", "X-Real-IP");
@@ -46,6 +50,9 @@ public final class HttpLimiter {
   /** The requests that are delayed, or whose check offers to wait. */
   private final AtomicInteger delayed = new AtomicInteger();
 
+  /** The attributes and meters that have been logged as unused. */
+  private final Set<String> unusedNames = ConcurrentHashMap.newKeySet();
+
   /**
    * Creates a limiter for a client that has an API. While {@code delayedMax} requests are being
    * checked or delayed, an empty bucket denies further requests instead of delaying them.
@@ -69,7 +76,10 @@ public final class HttpLimiter {
     return cluster.await(start(request, attributes, costs), Admission::close);
   }
 
-  /** Checks an operation that is not an HTTP request, such as a method call. */
+  /**
+   * Checks an operation that is not an HTTP request, such as a method call. An attribute or a meter
+   * that the API does not use is logged once, because the name may be misspelled.
+   */
   public Admission admit(Request request) {
     return cluster.await(start(request), Admission::close);
   }
@@ -98,7 +108,8 @@ public final class HttpLimiter {
       return CompletableFuture.completedFuture(Admission.unchecked());
     }
     Values values = new Values(request.attributes());
-    return check(values, request.costs(), new Options(request.canWait(), false, new Login()));
+    return check(values, request.costs(), new Options(request.canWait(), false, new Login()))
+        .whenComplete((admission, failure) -> warnAboutUnusedNames(request));
   }
 
   /** Reads everything from the request on the caller's thread, and starts the check. */
@@ -177,6 +188,28 @@ public final class HttpLimiter {
                   ? Admission.failedOpen(reporter)
                   : Admission.rejected(cause.kind(), handle);
             });
+  }
+
+  private void warnAboutUnusedNames(Request request) {
+    Handle handle = api.handle();
+    if (handle == null) {
+      return;
+    }
+    for (String name : request.attributes().keySet()) {
+      if (!ROUTE_ATTRIBUTES.contains(name)) {
+        warnIfUnused("attribute", name, handle.slots());
+      }
+    }
+    for (String name : request.costs().keySet()) {
+      warnIfUnused("meter", name, handle.meters());
+    }
+  }
+
+  private void warnIfUnused(String kind, String name, List<String> used) {
+    if (!used.contains(name) && unusedNames.size() < UNUSED_NAMES_MAX && unusedNames.add(name)) {
+      Warnings.log(
+          "the %s %s is ignored, because %s uses only %s".formatted(kind, name, api.name, used));
+    }
   }
 
   /** Keeps counting a request until its delay ends, or until the returned task runs. */

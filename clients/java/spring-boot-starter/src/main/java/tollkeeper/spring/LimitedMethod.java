@@ -3,12 +3,14 @@ package tollkeeper.spring;
 import java.lang.reflect.Method;
 import java.lang.reflect.Modifier;
 import java.math.BigDecimal;
+import java.security.Principal;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionStage;
 import java.util.function.Supplier;
 import org.springframework.aop.ProxyMethodInvocation;
+import org.springframework.beans.BeanUtils;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.core.KotlinDetector;
 import org.springframework.expression.ParseException;
@@ -30,7 +32,7 @@ final class LimitedMethod {
   /** The default route. A check needs a route unless it names a class. */
   private final Map<String, String> route;
 
-  /** The client is created at the first call, because beans are proxied before it can exist. */
+  /** The limiter is created later, because beans are proxied before the client can exist. */
   private final Supplier<HttpLimiter> limiter;
 
   LimitedMethod(Method method, RateLimited annotation, ConfigurableListableBeanFactory beans) {
@@ -55,11 +57,16 @@ final class LimitedMethod {
     }
   }
 
+  /** Creates the limiter, which fetches the API's policy in the background. */
+  void prepare() {
+    limiter.get();
+  }
+
   Object invoke(ProxyMethodInvocation invocation) throws Throwable {
     Object target = invocation.getThis();
     Object[] arguments = invocation.getArguments();
     Map<String, String> values = new HashMap<>(route);
-    values.putAll(attributes.evaluate(target, arguments, String::valueOf));
+    values.putAll(attributes.evaluate(target, arguments, this::toAttribute));
     var request = new Request(values, costs.evaluate(target, arguments, this::toCost), false);
     var call = new MethodCall(name, limiter.get(), request, invocation);
     Class<?> type = invocation.getMethod().getReturnType();
@@ -70,6 +77,19 @@ final class LimitedMethod {
       return new ReactiveMethodCall(call, type).result();
     }
     return call.blocking();
+  }
+
+  /** The text of another object may differ for one user, or be the same for all users. */
+  private String toAttribute(Object value) {
+    if (value instanceof Principal principal) {
+      return principal.getName();
+    }
+    if (!BeanUtils.isSimpleValueType(value.getClass())) {
+      throw new IllegalArgumentException(
+          "an attribute of %s must be a simple value such as a string or a number, but is a %s"
+              .formatted(name, value.getClass().getTypeName()));
+    }
+    return value.toString();
   }
 
   private long toCost(Object value) {

@@ -5,6 +5,7 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Optional;
 import java.util.Set;
 import java.util.TreeSet;
 import java.util.function.Function;
@@ -45,7 +46,7 @@ final class MethodExpression {
     }
   }
 
-  /** Evaluates the expression, and converts each value that is not null. */
+  /** Evaluates the expression, and converts each value that is not null or an empty Optional. */
   <T> Map<String, T> evaluate(Object target, Object[] arguments, Function<Object, T> convert) {
     if (expression == null) {
       return Map.of();
@@ -58,8 +59,10 @@ final class MethodExpression {
     }
     Map<String, T> converted = new HashMap<>();
     map.forEach(
-        (name, value) ->
-            converted.put(String.valueOf(name), value == null ? null : convert.apply(value)));
+        (name, wrapped) -> {
+          Object value = wrapped instanceof Optional<?> optional ? optional.orElse(null) : wrapped;
+          converted.put(String.valueOf(name), value == null ? null : convert.apply(value));
+        });
     return converted;
   }
 

@@ -39,8 +39,9 @@ public @interface RateLimited {
   String api() default "";
 
   /**
-   * An expression for a map of attributes. Values become strings, and nulls are not sent. Unless
-   * {@link #api} names a class, {@code method} is POST and {@code path} is / and the method's name.
+   * An expression for a map of attributes. A value is a string, a number or another simple value, a
+   * {@code Principal}, or an {@code Optional} of these. Nulls are not sent. Unless {@link #api}
+   * names a class, {@code method} is POST and {@code path} is / and the method's name.
    */
   String attributes() default "";
 

@@ -14,6 +14,7 @@ import org.springframework.aop.PointcutAdvisor;
 import org.springframework.aop.ProxyMethodInvocation;
 import org.springframework.aop.support.AopUtils;
 import org.springframework.aop.support.StaticMethodMatcherPointcut;
+import org.springframework.beans.factory.SmartInitializingSingleton;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.core.Ordered;
 import org.springframework.core.annotation.AnnotatedElementUtils;
@@ -26,7 +27,7 @@ import org.springframework.util.ReflectionUtils;
  * as a whole when its first bean is created, so that a mistake stops the application's startup.
  */
 final class RateLimitedAdvisor extends StaticMethodMatcherPointcut
-    implements PointcutAdvisor, MethodInterceptor, Ordered {
+    implements PointcutAdvisor, MethodInterceptor, Ordered, SmartInitializingSingleton {
   /** After method security, and before a transaction takes a connection. */
   private static final int ORDER = LOWEST_PRECEDENCE - 2;
 
@@ -36,6 +37,15 @@ final class RateLimitedAdvisor extends StaticMethodMatcherPointcut
   RateLimitedAdvisor(ConfigurableListableBeanFactory beans) {
     this.beans = beans;
     setClassFilter(type -> !methods(type).isEmpty());
+  }
+
+  /**
+   * Fetches the policies, so that an unknown API is logged at startup, and so that when_unavailable
+   * also applies to a method that is first called during an outage.
+   */
+  @Override
+  public void afterSingletonsInstantiated() {
+    classes.values().forEach(methods -> methods.values().forEach(LimitedMethod::prepare));
   }
 
   @Override
