@@ -3,7 +3,7 @@
 
 Prints one grant on the limit PREPAID per customer, with the units bought and used on the limit LEVEL.
 Changes nothing, and prints either all grants or none.
-See docs/operating/upgrade-notes/0.4.0.md#credits-as-a-level.
+See upgrade-notes/0.4.0.md#credits-as-a-level.
 """
 
 import csv

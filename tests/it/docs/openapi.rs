@@ -15,7 +15,7 @@ const MEDIA: &str = include_str!("../../../examples/policies/media.toml");
 const JSON: &str = "content-type: application/json";
 
 /// Fields that answers keep for programs of earlier releases. Only
-/// `docs/operating/upgrade-notes/0.1.0.md` names them.
+/// `upgrade-notes/0.1.0.md` names them.
 const OLD_FIELDS: [&str; 1] = ["/v1/cluster/snapshot.snapshot"];
 
 pub(crate) fn page() -> Value {
