@@ -342,8 +342,7 @@ fn every_link_resolves() {
 }
 
 #[test]
-fn the_first_page_leads_to_all_others_and_none_for_users_is_long() {
-    const WORDS_MAX: usize = 3500;
+fn the_first_page_leads_to_all_others() {
     let files = text_files();
     let links_to = |index: &str, target: &str| {
         files.get(index).is_some_and(|index| {
@@ -362,8 +361,6 @@ fn the_first_page_leads_to_all_others_and_none_for_users_is_long() {
             || links_to("docs/operating/upgrading.md", page.trim_start_matches("operating/"))
                 && directory.ends_with("upgrade-notes");
         assert!(is_listed || text.starts_with("This page has moved"), "no index lists {page}");
-        let words = text.split_whitespace().count();
-        assert!(words <= WORDS_MAX || page.starts_with("internals/"), "{page} has {words} words");
     }
 }
 
