@@ -19,6 +19,8 @@ jobs:
       - run: .ci/run
         env:
           TOLLKEEPER_CI_STRICT: 1
+      - uses: actions/upload-artifact@v5
+        with: {name: site, path: target/site, if-no-files-found: error}
 
   platform:
     strategy:
@@ -74,10 +76,13 @@ jobs:
         with: {persist-credentials: false}
       - uses: actions/download-artifact@v5
         with: {pattern: program-*, path: programs}
+      - uses: actions/download-artifact@v5
+        with: {name: site, path: tollkeeper-manual}
       - run: |
           chmod +x programs/*/tollkeeper
           mkdir release && cd release
           cp ../programs/*/*.deb .
+          tar -czf tollkeeper-manual.tar.gz -C .. tollkeeper-manual
           ../.ci/sbom >tollkeeper.cdx.json
           ../deploy/package ../programs/*/tollkeeper
       - uses: actions/upload-artifact@v5
