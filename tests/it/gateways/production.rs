@@ -1,9 +1,8 @@
 //! Runs each example with a production-like configuration, and compares Tollkeeper's charges,
 //! reports and open permits with what the callers saw.
 //!
-//! Each case is a row of the tables in `docs/reference/gateways.md`, and each gateway is a column.
-//! A test fails if its column differs from the results, so the tables also record what a gateway
-//! cannot do.
+//! `docs/reference/gateways.md` lists the cases, and each gateway's exceptions. A test fails if the
+//! page differs from the results, so the page also records what a gateway cannot do.
 
 mod application;
 mod caller;
@@ -58,7 +57,7 @@ fn test_gateway(title: &str, gateway: &Gateway, fixture: &str) {
     let front = front_with(gateway, &binary, &counters.daemon, application.address, &changes);
 
     let is_nginx = gateway.binary == "nginx";
-    let documented = documented_column(title);
+    let documented = documented_column(title, is_nginx);
     let cases = ALL_GATEWAYS.iter().chain(NGINX_ONLY.iter().filter(|_| is_nginx));
     let results = cases.enumerate().map(|(index, (name, run))| {
         println!("{name}");
@@ -85,7 +84,7 @@ fn test_gateway(title: &str, gateway: &Gateway, fixture: &str) {
     eventually(compare);
     std::thread::sleep(QUIET_PERIOD);
     compare().unwrap();
-    assert_eq!(documented.len(), results.len(), "the manual has rows that no case tests");
+    assert_eq!(documented.len(), results.len(), "the manual has cases that no test runs");
 
     let log = front.file("error.log");
     for problem in ["[alert]", "uninitialized", "redirection cycle", "tollkeeper: "] {
@@ -115,17 +114,31 @@ fn cell(counters: &Counters, team: &str, seen: &Seen) -> String {
     if problems.is_empty() { "ok".to_owned() } else { problems.join(", ") }
 }
 
-/// Reads the column with this title from the manual's tables.
-fn documented_column(title: &str) -> Column {
+/// Reads the cells of the gateway with this title from the manual: "ok", or else the exception.
+fn documented_column(title: &str, is_nginx: bool) -> Column {
     let page = std::fs::read_to_string(format!("{ROOT}/docs/reference/gateways.md")).unwrap();
+    let mut exceptions = table_rows(&page, "| Example |");
+    exceptions.retain(|row| row[1].split(", ").any(|example| example == title));
+    let other = exceptions.iter().position(|row| row[2] == "Any other allowed request");
+    let other_result = other.map_or("ok", |index| exceptions.remove(index)[3]);
+
     let mut column = Column::new();
-    for table in page.split("\n\n").filter(|paragraph| paragraph.starts_with("| Case |")) {
-        let mut rows = table.lines().map(|row| row.split('|').map(str::trim).collect::<Vec<_>>());
-        if let Some(index) = rows.next().unwrap().iter().position(|cell| *cell == title) {
-            column.extend(rows.skip(1).map(|row| (row[1].to_owned(), row[index].to_owned())));
+    for row in table_rows(&page, "| Gateways |").iter().filter(|row| is_nginx || row[1] == "All") {
+        for case in row[2].split("; ") {
+            let result = if case.to_lowercase().ends_with("denial") { "ok" } else { other_result };
+            column.insert(case.to_owned(), result.to_owned());
         }
     }
+    for row in exceptions {
+        column.extend(row[2].split("; ").map(|case| (case.to_owned(), row[3].to_owned())));
+    }
     column
+}
+
+/// Returns the rows of the table that starts with `header`. The first cell has the index 1.
+fn table_rows<'p>(page: &'p str, header: &str) -> Vec<Vec<&'p str>> {
+    let table = page.split("\n\n").find(|paragraph| paragraph.starts_with(header)).unwrap();
+    table.lines().skip(2).map(|row| row.split('|').map(str::trim).collect()).collect()
 }
 
 macro_rules! tests {
