@@ -3,6 +3,16 @@
 
 Requires `tollkeeper` on the PATH, and the environment variables STRIPE_URL and STRIPE_API_KEY.
 Exits with 0 on success, 1 if manual action is needed, and 2 on an error.
+
+Without an anchor, an event is dated before the earliest possible end of Stripe's period:
+
+- In UTC, or a zone whose offset has not changed since 2011, at the last second of the window. The date is earlier
+  for a billing day after the 28th, and for day 1 east of UTC, because 1 March in Tokyo starts on 28 February in UTC.
+- In any other zone, a per-customer zone, or a zone that Python does not know, at least two hours early, to allow for
+  daylight saving time.
+- If the zone cannot be read from the running policy, as in UTC if the row and the customer's consecutive earlier rows
+  all start and end at midnight UTC, at least once between 1 April and 24 October. Otherwise, and always for daily
+  windows, at least two hours early.
 """
 
 import argparse

@@ -1,5 +1,6 @@
 //! Compares Tollkeeper with Valkey or Redis as a rate limiter, both standalone and replicated.
-//! Prints the Markdown tables for `docs/reference/performance.md`, which the README quotes.
+//! Prints the Markdown tables for `docs/reference/performance.md`, which the README quotes, and for
+//! `docs/internals/measurements.md`.
 //!
 //! | Part | Load | Rows |
 //! | --- | --- | --- |

@@ -79,7 +79,7 @@ pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
 pub(crate) fn print(stats: &Stats<'_>) {
     for (title, is_headline, columns) in [
         ("docs/reference/performance.md: Client libraries", true, [RATE, CPU]),
-        ("docs/reference/performance.md: Pipelining", false, [CPU, FRESH]),
+        ("docs/internals/measurements.md: Pipelining", false, [CPU, FRESH]),
     ] {
         let rows =
             stats.rows().filter(|measured| HEADLINE.contains(&measured.row.id) == is_headline);

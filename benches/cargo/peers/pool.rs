@@ -166,13 +166,9 @@ pub(crate) fn print(stats: &Stats<'_>) {
     let full = [FULL_RATE, FULL_CPU, FULL_P99, ONE_P50];
     print_with_losses("docs/reference/performance.md: Maximum throughput", &full, headline(stats));
     let others = stats.rows().filter(|measured| !HEADLINE.contains(&measured.row.id));
-    print_with_losses(
-        "docs/reference/performance.md: Maximum throughput (continued)",
-        &full,
-        others,
-    );
+    print_with_losses("docs/internals/measurements.md: More setups", &full, others);
     let light = [ONE_CPU, STEADY_CPU, STEADY_P50, STEADY_P99, IDLE_CPU];
-    stats.print_ratios("docs/reference/performance.md: CPU cost relative to Redis", RATIOS);
+    stats.print_ratios("docs/internals/measurements.md: CPU cost relative to Redis", RATIOS);
     stats.print_medians("docs/reference/performance.md: Light load", &light);
     stats.print_against(&[&full[..], &light].concat());
 }

@@ -1,5 +1,5 @@
 //! Reads gateways' access logs, so that their requests can be replayed against a policy.
-//! `docs/guides/replay.md` lists the supported formats.
+//! `docs/reference/replay.md` lists the supported formats.
 //!
 //! A [`Reader`] detects each log's format, extracts the values listed in [`Options`], and returns
 //! the requests of all logs as [`SortedEntries`], ordered by start time. The reader never guesses
