@@ -266,7 +266,7 @@ impl Port for AdminPort {
     }
 
     fn watched_decider(&self) -> Option<&SharedDecider> {
-        Some(&self.decider)
+        self.service.tail().is_watched().then_some(&self.decider)
     }
 
     /// Counts GET and HEAD as probes, which trigger no snapshot. No GET route may therefore change

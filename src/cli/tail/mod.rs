@@ -89,6 +89,10 @@ impl Tail {
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
                 Err(fail(&format!("cannot write the output: {error}")))
             }
+            Ok(Backlog::Dropped) => {
+                warn("the last lines were dropped, because the output was read too slowly");
+                Ok(ExitCode::SUCCESS)
+            }
             _ => Ok(ExitCode::SUCCESS),
         }
     }
@@ -111,6 +115,14 @@ impl Tail {
     }
 }
 
+/// What became of the lines that were not yet printed at the deadline.
+#[derive(Debug, PartialEq, Eq)]
+enum Backlog {
+    Printed,
+    /// The queue was full, so an unknown number of lines were still in the connections.
+    Dropped,
+}
+
 #[derive(Clone, Copy)]
 struct Printer {
     is_json: bool,
@@ -121,7 +133,7 @@ impl Printer {
         self,
         events: &Receiver<NodeEvent>,
         deadline: Option<Instant>,
-    ) -> io::Result<()> {
+    ) -> io::Result<Backlog> {
         let mut merger = Merger::default();
         let mut printed_at = Instant::now();
         while deadline.is_none_or(|deadline| Instant::now() < deadline) {
@@ -134,10 +146,13 @@ impl Printer {
             }
         }
 
-        for event in events.try_iter().take(QUEUED_MAX) {
+        let queued: Vec<NodeEvent> = events.try_iter().take(QUEUED_MAX).collect();
+        let backlog = if queued.len() < QUEUED_MAX { Backlog::Printed } else { Backlog::Dropped };
+        for event in queued {
             self.handle_event(event, &mut merger)?;
         }
-        self.print_lines(merger.into_lines())
+        self.print_lines(merger.into_lines())?;
+        Ok(backlog)
     }
 
     fn handle_event(self, event: NodeEvent, merger: &mut Merger) -> io::Result<()> {
@@ -165,5 +180,23 @@ impl Printer {
             out.extend([&*printable(&text), "\n"]);
         }
         io::stdout().write_all(out.as_bytes())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_queue_at_the_deadline_means_dropped_lines() {
+        for (queued, expected) in [(10, Backlog::Printed), (QUEUED_MAX, Backlog::Dropped)] {
+            let (sender, events) = sync_channel(QUEUED_MAX);
+            for _ in 0..queued {
+                let event = TailEvent::FollowUp(Box::default());
+                sender.send(NodeEvent { node: None, title: String::new(), event }).unwrap();
+            }
+            let backlog = Printer { is_json: false }.print_events(&events, Some(Instant::now()));
+            assert_eq!(backlog.unwrap(), expected);
+        }
     }
 }

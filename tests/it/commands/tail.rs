@@ -227,7 +227,7 @@ fn json_requests_of_every_kind_are_shown() {
         r#"
         http check shopp invalid error=UNKNOWN_API "the policy has no such API: choose one of feed, shop"
         http check feed allow class=read team=t1 limits=reads.day(999999/1000000)
-        http check - invalid error=BAD_REQUEST "a check needs either `method` and `path`, or `class`, but it has none"
+        http check shop invalid error=BAD_REQUEST "a check needs either `method` and `path`, or `class`, but it has none"
         http request - invalid path=#8 error=NOT_FOUND "this port has no such path"
         http reserve shop invalid POST route="POST /chat" path=#6 user=#2 missing=ip cost=requests:1,tokens:0 error=BAD_LIMIT "the lease must be between 1 ms and 12 hours, but is 0 ns"
         admin check feed allow class=read team=t1 limits=reads.day(999998/1000000)
@@ -413,6 +413,55 @@ fn filters_select_lines_and_hidden_values_are_audited() {
     assert_eq!(line["attributes"], json!({ "method": "GET" }));
     assert_eq!(line["limits"], json!([{ "name": "orders.day", "remaining": 1, "quota": 2 }]));
     assert!(!daemon.log().contains("secret-ann"));
+}
+
+/// Most rejected HTTP requests had no API, so `--api` hid them.
+#[test]
+fn the_api_filter_shows_rejected_requests() {
+    let directory = Directory::new("tail-rejected");
+    let daemon = serve(&directory, &[]);
+    let mut watcher = Watcher::start(daemon.admin, &["--api", "shop"]);
+
+    let route = ["x-forwarded-method: POST", "x-forwarded-uri: /login"];
+    for api in ["feed", "shop"] {
+        let body = json!({ "api": api, "pth": "/" });
+        for path in ["/v1/check", "/v1/report", "/v1/reserve"] {
+            post(daemon.http(), path, body.clone());
+        }
+        post(daemon.http(), "/v1/batch", json!({ "checks": [7, body] }));
+        for rest in ["ok", "200?permit=x", "ok?then=@app"] {
+            daemon.request("GET", &format!("/v1/report/{api}/{rest}"), &route, "");
+        }
+    }
+    for expected in [
+        "http check shop invalid error=BAD_REQUEST \"unknown field `pth`",
+        "http report shop invalid error=BAD_REQUEST \"unknown field `pth`",
+        "http reserve shop invalid error=BAD_REQUEST \"unknown field `pth`",
+        "http check shop invalid error=BAD_REQUEST \"unknown field `pth`",
+        "forward-auth report shop invalid error=BAD_ATTRIBUTE \"the status must",
+        "forward-auth report shop invalid error=BAD_REQUEST \"field `permit` must",
+        "forward-auth report shop invalid error=BAD_ATTRIBUTE \"the status must",
+    ] {
+        let line = watcher.line();
+        assert!(line.starts_with(expected), "{line} instead of {expected}");
+    }
+}
+
+/// These filters compared bytes, and so showed nothing.
+#[test]
+fn a_filter_accepts_any_spelling_of_a_method_or_an_address() {
+    let directory = Directory::new("tail-spelling");
+    let daemon = serve(&directory, &[]);
+    let cases = [("203.0.113.9", "::ffff:203.0.113.9"), ("2001:DB8:0::1", "2001:db8::1")];
+    for (filter, sent) in cases {
+        let filters = ["method=post", &format!("ip={filter}"), "--show=user"];
+        let mut watcher = Watcher::start(daemon.admin, &filters);
+        redis(&daemon, &format!("TOLL.CHECK shop GET /login ip {sent} user other"));
+        redis(&daemon, "TOLL.CHECK shop POST /login ip 203.0.113.10 user other");
+        redis(&daemon, &format!("TOLL.CHECK shop POST /login ip {sent} user ann"));
+        let line = watcher.line();
+        assert!(line.contains(" user=ann "), "{line}");
+    }
 }
 
 #[test]

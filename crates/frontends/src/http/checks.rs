@@ -203,9 +203,12 @@ pub(super) async fn batch<P: HasDecider>(port: &P, request: HttpRequest) -> Http
 
     let mut batch = request.new_batch(port.decider());
     let mut added = Vec::with_capacity(checks.len());
+    let is_watched = batch.service().tail().is_watched();
     for check in checks {
+        let api = is_watched.then(|| check["api"].as_str().map(str::to_owned)).flatten();
         added.push(add_item(&mut batch, &request, check).inspect_err(|error| {
-            tail::record_rejection(port.decider(), request.peer.ip(), Some("/v1/batch"), error);
+            let (address, route) = (request.peer.ip(), Some("/v1/batch"));
+            tail::record_rejection(port.decider(), address, route, error, &|| api.clone());
         }));
     }
     batch.decide().await;

@@ -28,7 +28,7 @@ use super::port_limits::PortLimits;
 use super::request::{Head, HttpRequest, RequestBody};
 use super::response::{HttpError, HttpResponse, HttpResult};
 use super::route::{HttpRoute, find};
-use super::tail;
+use super::tail::{self, RequestCopy};
 
 /// A longer body makes the connection's buffer grow.
 const LONG_BODY_BYTES: usize = 7 * 1024;
@@ -78,7 +78,7 @@ pub trait Port: Sized + 'static {
 
     fn record_request(&self, method: &Method, is_probe: bool, is_error: bool);
 
-    /// Returns the decider through which watchers see rejected requests, if the port has one.
+    /// Returns the decider through which watchers see rejected requests, or `None` without a watcher.
     fn watched_decider(&self) -> Option<&SharedDecider> {
         None
     }
@@ -102,12 +102,15 @@ pub async fn handle_request<P: Port>(
     let is_for_proxy = route.as_ref().is_ok_and(|route| route.is_for_proxy());
     let is_check = route.as_ref().is_ok_and(|route| route.permissions == Permissions::CHECK);
     let route_path = route.as_ref().ok().map(|route| route.path);
+    let watched_decider = port.watched_decider();
+    let mut copy = watched_decider.map(|_| RequestCopy::new(&head.uri));
 
-    let result = dispatch(port, client, slot, route, head, body).await;
+    let result = dispatch(port, client, slot, route, head, body, copy.as_deref_mut()).await;
     if let Err(error) = &result
-        && let Some(decider) = port.watched_decider()
+        && let Some(decider) = watched_decider
     {
-        tail::record_rejection(decider, client.borrow().address.ip(), route_path, error);
+        let find_api = || copy.as_ref()?.api(route_path?);
+        tail::record_rejection(decider, client.borrow().address.ip(), route_path, error, &find_api);
     }
     match &result {
         Err(error) if is_grpc && error.status == StatusCode::NOT_FOUND => {
@@ -189,6 +192,7 @@ async fn dispatch<P: Port>(
     route: Result<&HttpRoute<P>, HttpError>,
     head: Box<Head>,
     body: RequestBody,
+    copy: Option<&mut RequestCopy>,
 ) -> HttpResult {
     if head.version == Version::HTTP_2 {
         check_size(&head.headers, &P::LIMITS)?;
@@ -235,6 +239,9 @@ async fn dispatch<P: Port>(
                 .await?
         }
     };
+    if let Some(copy) = copy {
+        copy.body = body.clone();
+    }
 
     slot.is_busy.set(true);
     slot.has_long_response.set(route.has_long_response);

@@ -2,21 +2,53 @@
 
 use std::net::IpAddr;
 
+use hyper::Uri;
+use hyper::body::Bytes;
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_service::SharedDecider;
 use tollkeeper_service::observe::tail::{Caller, Rejection, RequestKind, TailOutcome};
 
 use crate::error_subject::ErrorSubject;
 
+use super::json::Fields;
 use super::response::HttpError;
 
+/// The parts of a request that can name its API. Most errors do not name the API, so without this
+/// copy a filter on the API would hide them.
+pub(super) struct RequestCopy {
+    uri: Uri,
+    /// Empty until the body has been read.
+    pub(super) body: Bytes,
+}
+
+impl RequestCopy {
+    #[cold]
+    pub(super) fn new(uri: &Uri) -> Box<Self> {
+        Box::new(Self { uri: uri.clone(), body: Bytes::new() })
+    }
+
+    pub(super) fn api(&self, route: &str) -> Option<String> {
+        api_in_path(route, &self.uri)
+            .or_else(|| Fields::parse(&self.body).ok()?.take_text("api").ok()?)
+    }
+}
+
+/// Returns the segment of the path that `route` calls `{api}`.
+pub(super) fn api_in_path(route: &str, uri: &Uri) -> Option<String> {
+    let (prefix, _) = route.split_once("{api}")?;
+    let api = uri.path().strip_prefix(prefix)?.split('/').next()?;
+    (!api.is_empty()).then(|| api.to_owned())
+}
+
 /// Shows a request that got `error`. `route` is the path in the route table, if one matched.
+/// `find_api` is called if the error does not name the API.
 #[cold]
 pub(super) fn record_rejection(
     decider: &SharedDecider,
     address: IpAddr,
     route: Option<&str>,
     error: &HttpError,
+    find_api: &dyn Fn() -> Option<String>,
 ) {
     decider.with(|decider| {
         let tail = decider.service.tail();
@@ -37,10 +69,11 @@ pub(super) fn record_rejection(
         };
         let is_node_error = error.status.is_server_error();
         let path = error.subject.path();
+        let api = error.subject.api().map(str::to_owned).or_else(find_api);
         let rejection = Rejection {
             kind,
             outcome: if is_node_error { TailOutcome::Error } else { TailOutcome::Invalid },
-            api: error.subject.api(),
+            api: api.as_deref(),
             path,
             code: &error.report.code,
             // The message would quote the path, which a proxy may have taken from its client.

@@ -26,7 +26,7 @@ use crate::http::headers::Headers;
 use crate::http::json::excerpt;
 use crate::http::request::HttpRequest;
 use crate::http::response::{HttpError, HttpResponse, HttpResult};
-use crate::http::tail::record_rejection;
+use crate::http::tail::{api_in_path, record_rejection};
 
 use super::ApiPort;
 use super::forwarded::{AdviceSink, Value};
@@ -74,7 +74,7 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
     let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
     let check = Request { values: &values, costs: &costs };
     if let Some(error) = error {
-        record_rejection(&port.decider, request.peer.ip(), Some("/v1/authorize/{api}"), &error);
+        show_rejection(port, &request, "/v1/authorize/{api}", &error);
         advise(port, AdviceTopic::Header, &|| error.report.message.escape_debug().to_string());
         let message = "a header that describes the request is missing, repeated or not valid";
         let error = HttpError::bad_request(&error.report.code, message);
@@ -256,6 +256,12 @@ fn bad_request_response(
     response
 }
 
+/// Shows watchers an error that the router does not see, because the handler builds the response.
+fn show_rejection(port: &ApiPort, request: &HttpRequest, route: &str, error: &HttpError) {
+    let find_api = || api_in_path(route, &request.head.uri);
+    record_rejection(&port.decider, request.peer.ip(), Some(route), error, &find_api);
+}
+
 fn advise(port: &ApiPort, topic: AdviceTopic, text: &dyn Fn() -> String) {
     let now = port.decider.cluster_time();
     port.decider.with(|decider| decider.service.denials().advise(topic, now, text));
@@ -268,7 +274,7 @@ pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
     let result = report_and_release(port, &request).await;
     let Some(nginx) = nginx else { return result };
     let mut response = result.unwrap_or_else(|error| {
-        record_rejection(&port.decider, request.peer.ip(), Some("/v1/report/{api}"), &error);
+        show_rejection(port, &request, "/v1/report/{api}", &error);
         error.into_response()
     });
     // After a 503, nginx tries another node.

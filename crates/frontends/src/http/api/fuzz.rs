@@ -35,6 +35,7 @@ pub(crate) fn http(input: &[u8]) {
     let forwarded = ForwardedConfig::parse(&trusted, named).expect("the settings are right");
     let decider = SharedDecider::new(Protocol::Http, &service);
     let port = ApiPort {
+        service: Arc::clone(&service),
         decider,
         forwarded: Arc::new(forwarded),
         hosts: AllowedHosts::default(),

@@ -47,6 +47,7 @@ pub use forwarded::{ForwardedConfig, ForwardedError, default_header_for};
 
 /// The state shared by the handlers of one thread.
 struct ApiPort {
+    service: Arc<Service>,
     decider: Arc<SharedDecider>,
     forwarded: Arc<ForwardedConfig>,
     hosts: AllowedHosts,
@@ -121,7 +122,7 @@ impl Port for ApiPort {
     }
 
     fn watched_decider(&self) -> Option<&SharedDecider> {
-        Some(&self.decider)
+        self.service.tail().is_watched().then_some(&self.decider)
     }
 
     fn record_dropped(&self) {
@@ -171,6 +172,7 @@ pub fn open(
     let has_releases = Arc::default();
     let serve_thread = move |_| {
         serve(Arc::new(ApiPort {
+            service: Arc::clone(&service),
             decider: SharedDecider::new(Protocol::Http, &service),
             forwarded: Arc::clone(&forwarded),
             hosts: hosts.clone(),

@@ -47,6 +47,7 @@ fn with_server<R>(
     reload(&service, POLICY);
     let forwarded = ForwardedConfig::parse(&["127.0.0.1".into()], &["X-Toll-*".into()]).unwrap();
     let port = ApiPort {
+        service: Arc::clone(&service),
         decider: SharedDecider::new(Protocol::Http, &service),
         forwarded: Arc::new(forwarded),
         hosts: AllowedHosts::default(),

@@ -13,6 +13,7 @@ use tollkeeper_policy::{
 
 use super::line::{TailLine, TailOutcome, VALUE_BYTES_MAX, excerpt};
 
+const IP: &str = "ip";
 const METHOD: &str = "method";
 pub(super) const PATH: &str = "path";
 
@@ -96,11 +97,15 @@ impl Selection {
             return false;
         };
         let hash = wanted.strip_prefix(b"#").and_then(hex::parse).map(u32::from_be_bytes);
-        let wanted = match name {
-            PATH => Routing::normalize_path(wanted).into(),
-            _ => values.handle.slots().normalize_value(name, wanted),
+        let address = |text: &[u8]| parse_address(text).map(|ip| ip.to_canonical());
+        let is_equal = match name {
+            PATH => *value == *Routing::normalize_path(wanted),
+            METHOD => value.eq_ignore_ascii_case(wanted),
+            // An address has many spellings, and the line hides the one that the gateway uses.
+            IP if address(wanted).is_some_and(|ip| address(&value) == Some(ip)) => true,
+            _ => value == values.handle.slots().normalize_value(name, wanted),
         };
-        value == wanted || hash.is_some_and(|hash| hash == self.hash(&value))
+        is_equal || hash.is_some_and(|hash| hash == self.hash(&value))
     }
 
     /// Adds a request's class, route and attributes to `line`.
@@ -119,7 +124,7 @@ impl Selection {
                 line.missing.push(slot.name.to_string());
                 continue;
             };
-            if &*slot.name == "ip" {
+            if &*slot.name == IP {
                 line.ip_scope = parse_address(&value).map(|ip| ip_scope(ip, line.from).into());
             }
             if handle.slots().logged().any(|logged| logged == index) {
