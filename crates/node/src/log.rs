@@ -1,16 +1,20 @@
 //! Writes the service's events to the server log: denials, operator changes, policy reloads,
 //! invalid tokens, alarms, and callers that got no decision.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write;
 use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tollkeeper_engine::billing::totals::{from_epoch_secs, to_epoch_secs};
+use tollkeeper_engine::billing::totals_store::{DeletionTiming, PlannedDeletion};
 use tollkeeper_platform::clock::ticks;
 use tollkeeper_platform::logging;
 use tollkeeper_platform::metrics::cells::Protocol;
-use tollkeeper_policy::{Measure, Policy, diff, format_quota, printable_quoted, version_text};
+use tollkeeper_policy::{
+    Measure, Policy, diff, format_quota, format_time, printable_quoted, version_text,
+};
 use tollkeeper_service::observe::activity::LOCAL_FALLBACK_MESSAGE;
 use tollkeeper_service::operator::printable_label;
 use tollkeeper_service::{
@@ -143,6 +147,8 @@ async fn log_policies(service: &Arc<Service>) {
     let mut policy = (!service.is_in_cluster()).then(|| Arc::clone(&service.loaded().policy));
     if let Some(policy) = &policy {
         log_warnings(policy);
+        let service = Arc::clone(service);
+        let _ = tokio::task::spawn_blocking(move || log_scheduled_deletions(&service)).await;
     }
     loop {
         if let Some(warning) = service.snapshots().storage_warning() {
@@ -185,6 +191,22 @@ fn log_warnings(policy: &Policy) {
     for warning in policy.warnings().iter().take(CHANGES_MAX) {
         let help = warning.help.as_deref().unwrap_or_default();
         logging::warn!("{warning}; {help}");
+    }
+}
+
+/// Warns of the usage totals that a shorter `keep` will delete. Policy files that were edited while
+/// the node was down have no preview. May scan all customers, so call it on a blocking thread.
+fn log_scheduled_deletions(service: &Service) {
+    let now = to_epoch_secs(service.now().calendar());
+    let timing = DeletionTiming::AfterGracePeriod;
+    let deletions = service.state().totals().planned_deletions(&BTreeMap::new(), timing, now);
+    for PlannedDeletion { api, limit, at, totals, .. } in deletions.into_iter().take(CHANGES_MAX) {
+        let at = format_time(from_epoch_secs(at.unwrap_or(now)));
+        logging::warn!(
+            totals,
+            "the `keep` of `{api}.{limit}` was shortened, so older usage totals will be deleted at \
+             {at}; restoring the longer `keep` before then keeps them"
+        );
     }
 }
 

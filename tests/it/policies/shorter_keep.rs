@@ -165,6 +165,18 @@ fn stop(daemon: Daemon) {
     assert!(daemon.wait().0.success());
 }
 
+/// Regression: a typo in a policy file that was edited between two runs was not mentioned anywhere.
+#[test]
+fn a_node_that_starts_with_a_shorter_keep_warns() {
+    let directory = Directory::new("keep-edited");
+    let data = directory.0.join("data").display().to_string();
+    let serve = |days| serve_policy(&directory.write("p.toml", &policy(days)), &["--data", &data]);
+    let daemon = serve(400);
+    check(&daemon);
+    stop(daemon);
+    serve(1).wait_for_log("the `keep` of `shop.plan.day` was shortened");
+}
+
 #[test]
 fn the_deadline_of_a_standalone_node_survives_a_crash_and_a_backup() {
     let Some(node) = Standalone::with_grace_period("keep-restart") else { return };
