@@ -319,6 +319,100 @@ fn a_skipped_rule_is_billed_and_an_unusable_attribute_leaves_a_gap() {
     assert_eq!(totals(&daemon, &subject("ruled")), (1, true));
 }
 
+/// Starts a server for `limits`, sets `overrides`, and makes one check for `known`, whose total
+/// shows the gaps of all customers.
+fn serve_overridden(directory: &Directory, limits: &str, overrides: &[&str]) -> Daemon {
+    avoid_midnight();
+    let policy = format!("schema = 1\n[api.s]\nlog_attrs = ['account']\ntiers = ['pro']\n{limits}");
+    let daemon = serve_policy(&directory.write("p.toml", &policy), &[]);
+    send(&daemon, "check", &json!({ "account": "known", "tier": "pro" }), 1);
+    for words in overrides {
+        operate(&daemon, &format!("override set s.{words}")).assert_success();
+    }
+    daemon
+}
+
+fn send(daemon: &Daemon, operation: &str, attributes: &Value, cost: u64) -> Value {
+    let request =
+        json!({ "api": "s", "method": "GET", "path": "/", "attributes": attributes, "cost": cost });
+    let response = post(daemon, operation, &request);
+    assert!(response["error"].is_null() && response["decision"] != "deny", "{response}");
+    response
+}
+
+fn totals_of(daemon: &Daemon, account: &str) -> (u64, bool) {
+    totals(daemon, &json!({ "api": "s", "attributes": { "account": account } }))
+}
+
+/// Regression: the gap went only on the links that had a charge, so a plan without `keep` hid it.
+#[test]
+fn a_blocked_or_unreached_limit_lists_the_gap_of_an_overrun() {
+    let kept = "per = ['account'], calendar = '10/month', keep = '40day'";
+    let chain = |split: bool| {
+        format!(
+            "limit.a = {{ per = ['account'], calendar = '10/month', otherwise = 'b', split = {split} }}\n\
+             limit.b = {{ {kept} }}"
+        )
+    };
+    for (limits, overrides) in [
+        (chain(false), &["b account=ada block", "* * allow"][..]),
+        (chain(true), &["b account=ada block", "* * allow"]),
+        (chain(false), &["b account=ada off", "* * allow"]),
+        (chain(false), &["b account=ada block", "* * shadow"]),
+        (chain(true), &["a * shadow"]),
+        (format!("limit.a = {{ {kept}, mode = 'shadow' }}"), &["a account=ada block"]),
+    ] {
+        let directory = Directory::new("allow-cut-links");
+        let daemon = serve_overridden(&directory, &limits, overrides);
+        send(&daemon, "check", &json!({ "account": "ada" }), 15);
+        until(&format!("{overrides:?} leave a gap"), || totals_of(&daemon, "ada") == (0, false));
+        assert!(totals_of(&daemon, "known").1, "{overrides:?}");
+    }
+}
+
+/// Regression: a gateway that stopped sending the account left all totals complete.
+#[test]
+fn a_request_that_an_override_passes_without_a_key_leaves_a_gap() {
+    let limit = |settings: &str| {
+        format!(
+            "limit.a = {{ per = ['account'], calendar.tier = {{ pro = '9/month' }}, \
+             keep = '40day', {settings} }}"
+        )
+    };
+    for (settings, overrides, affects_everyone) in [
+        ("mode = 'enforce'", &["* * allow"][..], true),
+        ("mode = 'enforce'", &["a * shadow"], true),
+        ("mode = 'enforce'", &["a * off"], true),
+        ("missing = 'skip'", &["* * allow"], false),
+        ("missing = 'skip'", &["a * off"], false),
+        ("mode = 'shadow'", &[], false),
+    ] {
+        let directory = Directory::new("allow-no-key");
+        let daemon = serve_overridden(&directory, &limit(settings), overrides);
+        send(&daemon, "check", &json!({ "tier": "pro" }), 1);
+        send(&daemon, "check", &json!({ "account": "odd", "tier": "unknown" }), 1);
+        until("an invalid tier leaves a gap", || totals_of(&daemon, "odd") == (0, false));
+        let expected = (1, !affects_everyone);
+        until(&format!("{settings}, {overrides:?}"), || totals_of(&daemon, "known") == expected);
+    }
+}
+
+/// Gateways reserve on one limit and report to another, so a settlement must not bill as well.
+#[test]
+fn a_single_limit_that_counts_reports_bills_a_reserved_call_once() {
+    let limit = "limit.a = { per = ['account'], calendar = '99/month', keep = '40day', \
+        charge = 'reported' }";
+    for overrides in [&[][..], &["a * shadow"], &["* * allow"]] {
+        let directory = Directory::new("allow-reported");
+        let daemon = serve_overridden(&directory, limit, overrides);
+        let ada = json!({ "account": "ada" });
+        let id = &send(&daemon, "reserve", &ada, 7)["reservation"]["id"];
+        post(&daemon, "settle", &json!({ "reservation": id, "cost": 5 }));
+        send(&daemon, "report", &ada, 5);
+        assert_eq!(totals_of(&daemon, "ada"), (5, true), "{overrides:?}");
+    }
+}
+
 #[test]
 #[ignore = "starts a cluster; .ci/run runs it"]
 fn every_node_allows_even_without_a_quorum() {

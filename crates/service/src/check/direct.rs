@@ -149,8 +149,8 @@ impl Decider {
                                 .is_some()
                     },
                 );
-            (resolved.unusable_attribute.is_none() && !resolved.is_unbilled && !has_timed_block)
-                .then_some(())
+            let needs_gap = resolved.is_unbilled || resolved.is_unbillable;
+            (resolved.unusable_attribute.is_none() && !needs_gap && !has_timed_block).then_some(())
         })
     }
 

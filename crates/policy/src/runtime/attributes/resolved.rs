@@ -30,6 +30,9 @@ pub struct Resolved {
     /// Whether a limit with `keep` or `otherwise` is off for the request, so that totals may miss
     /// it. [`Handle::unbilled_totals`](crate::Handle::unbilled_totals) finds the affected totals.
     pub is_unbilled: bool,
+    /// Whether such a limit could not use the request's attributes, and let the request pass
+    /// because the limit is not enforced.
+    pub is_unbillable: bool,
     /// Whether the request is a report with [skipped limits](crate::SkippedLimit).
     pub has_skipped: bool,
     /// A report's status that is not a number, and that the limit's cost table makes free. The
@@ -60,6 +63,7 @@ impl Resolved {
             unusable_attribute: None,
             has_zero_cost: false,
             is_unbilled: false,
+            is_unbillable: false,
             has_skipped: false,
             free_status: None,
         }

@@ -23,12 +23,14 @@ use tollkeeper_engine::time::{SECOND, UtcTime};
 
 use crate::runtime::attributes::address::TEXT_BYTES;
 use crate::runtime::attributes::identities::{Account, Identity};
-use crate::runtime::attributes::request::{Facts, RecordedAttributes, Request, RequestPart};
+use crate::runtime::attributes::request::{
+    Facts, RecordedAttributes, Request, RequestPart, ValueProblem,
+};
 use crate::runtime::handle::Handle;
 use crate::runtime::handle::accounts::IdentitySlot;
 use crate::runtime::limit::Limit;
 use crate::runtime::limit::calendar::{CalendarCache, CalendarWindow, WindowError};
-use crate::runtime::limit::charge::{Context, RequestCache};
+use crate::runtime::limit::charge::{ChargeError, Context, RequestCache};
 use crate::runtime::limit::key::{KeyPart, attribute_in};
 use crate::runtime::limit::name::append;
 use crate::runtime::limit::scratch::Scratch;
@@ -52,15 +54,18 @@ impl Limit {
         facts: &Facts<'_>,
         context: &Context<'_>,
     ) -> bool {
-        (self.retention.keep.is_some() || self.chain.otherwise.is_some())
-            && self.mode_for(facts, context) == Mode::Off
+        self.may_keep_totals() && self.mode_for(facts, context) == Mode::Off
     }
 
-    /// Returns whether an `allow` override lets a request with an unusable attribute pass, although
-    /// the limit or a fallback may keep totals.
-    pub(in crate::runtime) fn may_miss_totals_if_unusable(&self, context: &Context<'_>) -> bool {
-        (self.retention.keep.is_some() || self.chain.otherwise.is_some())
-            && self.allows_all(context)
+    /// Returns whether totals may miss a request that passes despite `error`. With `skip_missing`,
+    /// a request that lacks an attribute is not meant to count.
+    pub(in crate::runtime) fn may_miss_totals_on(&self, error: &ChargeError) -> bool {
+        let ChargeError::Value(bad) = error else { return false };
+        self.may_keep_totals() && !(self.scope.skip_missing && bad.problem == ValueProblem::Missing)
+    }
+
+    fn may_keep_totals(&self) -> bool {
+        self.retention.keep.is_some() || self.chain.otherwise.is_some()
     }
 
     /// Returns whether the policy lets this limit pay for the request, ignoring overrides.
@@ -235,12 +240,16 @@ impl Handle {
         None
     }
 
-    /// Returns the totals that miss the units of `part` because a limit is off, or could not use
-    /// the request's attributes under an `allow` override.
+    /// Returns the totals that miss the units of `part` because a limit is off, or is not enforced
+    /// and could not use the request's attributes.
+    ///
+    /// `is_served` is true for a check or report, and false for an adjustment. A served request
+    /// that lacks a key, and passed only because of an override, may belong to any customer.
     #[cold]
     pub fn unbilled_totals(
         &self,
         part: &RequestPart<'_>,
+        is_served: bool,
         context: &Context<'_>,
         scratch: &mut Scratch,
     ) -> Vec<(&Limit, GapScope)> {
@@ -254,21 +263,50 @@ impl Handle {
                 Some(named) => named.contains(&index),
                 None => !limit.chain.is_fallback && limit.scope.includes(&facts),
             };
-            if !is_requested || limit.pricing.is_zero_cost_for(&facts) {
+            if !is_requested || !limit.may_keep_totals() || limit.pricing.is_zero_cost_for(&facts) {
                 continue;
             }
 
-            let is_off = (part.limits.is_some() || limit.applies_to(&facts))
-                && limit.may_miss_totals(&facts, context);
-            let is_unusable = limit.may_miss_totals_if_unusable(context)
-                && limit.charge(&facts, context, &mut RequestCache::new(calendars)).is_err();
-            if is_off || is_unusable {
+            let may_apply = part.limits.is_some()
+                || limit.applies_to(&facts)
+                || limit.capacity.quotas.find(&facts).is_err();
+            let is_missed = match limit.mode_for(&facts, context) {
+                Mode::Off => may_apply,
+                Mode::Shadow => limit
+                    .charge(&facts, context, &mut RequestCache::new(calendars))
+                    .is_err_and(|error| limit.may_miss_totals_on(&error)),
+                Mode::Enforce => false,
+            };
+            if is_missed {
                 off.push(index);
             }
         }
 
         // While the first link is off, its fallbacks do not pay either.
-        self.totals_of_chains(&off, &facts, context, calendars)
+        let mut totals = self.totals_of_chains(&off, &facts, context, calendars);
+        let limits = off.iter().filter_map(|index| self.limits.get(usize::from(*index)));
+        for limit in limits.filter(|limit| is_served && limit.mode == Mode::Enforce) {
+            totals.extend(self.totals_if_key_is_unknown(limit, &facts));
+        }
+        totals
+    }
+
+    /// Returns the request's totals on the limits in `links` and on their fallbacks, even on those
+    /// that an override has blocked or cut from the chain.
+    #[cold]
+    pub fn totals_of_links(
+        &self,
+        links: &[LimitId],
+        request: &Request<'_>,
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+    ) -> Vec<(&Limit, GapScope)> {
+        let Scratch { route, calendars } = scratch;
+        let routed = self.facts(request, context, route);
+        let facts = routed.unwrap_or_else(|_| self.subject_facts(request, context));
+        let limits = (0..).zip(&self.limits).filter(|(_, limit)| links.contains(&limit.id));
+        let indexes: Vec<u16> = limits.map(|(index, _)| index).collect();
+        self.totals_of_chains(&indexes, &facts, context, calendars)
     }
 
     /// Returns the totals that a report may have missed because it skipped the limits in `skipped`.
@@ -286,18 +324,25 @@ impl Handle {
         let indexes: Vec<u16> = skipped.iter().map(|skipped| skipped.limit).collect();
         let mut totals = self.totals_of_chains(&indexes, &facts, context, calendars);
 
-        let limits = indexes.iter().filter_map(|index| self.limits.get(usize::from(*index)));
-        // Without a key the customer is unknown, so the gap covers all of the limit's totals.
-        let lacks_key =
-            |limit: &&Limit| !limit.scope.skip_missing && limit.keys.key_for(&facts).is_none();
-        for first in limits.filter(lacks_key) {
-            let chain = core::iter::successors(Some(first), |link| {
-                self.limits.fallback_of(link).next().map(|(_, next)| next)
-            });
-            let kept = chain.filter(|link| link.retention.keep.is_some());
-            totals.extend(kept.map(|link| (link, GapScope::all(link.id))));
+        for limit in indexes.iter().filter_map(|index| self.limits.get(usize::from(*index))) {
+            totals.extend(self.totals_if_key_is_unknown(limit, &facts));
         }
         totals
+    }
+
+    /// Returns the totals of all customers on `first` and its fallbacks, if the request lacks the
+    /// key that `first` requires.
+    fn totals_if_key_is_unknown<'a>(
+        &'a self,
+        first: &'a Limit,
+        facts: &Facts<'_>,
+    ) -> Vec<(&'a Limit, GapScope)> {
+        let lacks_key = !first.scope.skip_missing && first.keys.key_for(facts).is_none();
+        let chain = core::iter::successors(lacks_key.then_some(first), |link| {
+            self.limits.fallback_of(link).next().map(|(_, next)| next)
+        });
+        let kept = chain.filter(|link| link.retention.keep.is_some());
+        kept.map(|link| (link, GapScope::all(link.id))).collect()
     }
 
     /// Returns the request's totals on `first_links` and on their fallbacks.

@@ -136,6 +136,7 @@ pub(in crate::runtime) struct RequestCharges<'a> {
     pub(in crate::runtime) count: usize,
 }
 
+#[derive(Clone, Copy)]
 pub(crate) enum ChargeError {
     Value(BadSlot),
     /// Holds the amount whose cost exceeds [`UNITS_MAX`].

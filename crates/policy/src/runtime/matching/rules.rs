@@ -111,6 +111,7 @@ impl Rules {
             unusable_attribute: all.unusable_attribute.or(part.unusable_attribute),
             has_zero_cost: all.has_zero_cost || part.has_zero_cost,
             is_unbilled: all.is_unbilled || part.is_unbilled,
+            is_unbillable: all.is_unbillable || part.is_unbillable,
             has_skipped: all.has_skipped || part.has_skipped,
             free_status: all.free_status.or(part.free_status),
         })

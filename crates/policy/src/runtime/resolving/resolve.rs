@@ -189,7 +189,7 @@ impl Handle {
                     resolved.is_unbilled |= limit.may_miss_totals(&facts, context);
                     continue;
                 }
-                Err(ChargeError::Value(bad)) => {
+                Err(error @ ChargeError::Value(bad)) => {
                     resolved.unmatched = false;
                     if limit.is_optional_for_check(bad.problem, &facts, context) {
                         continue;
@@ -197,8 +197,7 @@ impl Handle {
                     let unusable =
                         handle_unusable_value(limit, index as u16, bad, &facts, context)?;
                     resolved.unusable_attribute = resolved.unusable_attribute.or(unusable);
-                    resolved.is_unbilled |=
-                        unusable.is_some() && limit.may_miss_totals_if_unusable(context);
+                    resolved.is_unbillable |= limit.may_miss_totals_on(&error);
                     continue;
                 }
                 Err(ChargeError::CostTooLarge(found)) => {
@@ -283,8 +282,7 @@ impl Handle {
                 Err(error) => {
                     let unusable = handle_charge_error(limit, index, error, &facts, context)?;
                     resolved.unusable_attribute = resolved.unusable_attribute.or(unusable);
-                    resolved.is_unbilled |=
-                        unusable.is_some() && limit.may_miss_totals_if_unusable(context);
+                    resolved.is_unbillable |= limit.may_miss_totals_on(&error);
                 }
             }
         }
@@ -465,8 +463,7 @@ impl Handle {
                 Err(error) => {
                     let unusable = handle_charge_error(limit, index, error, &facts, context)?;
                     resolved.unusable_attribute = resolved.unusable_attribute.or(unusable);
-                    resolved.is_unbilled |=
-                        unusable.is_some() && limit.may_miss_totals_if_unusable(context);
+                    resolved.is_unbillable |= limit.may_miss_totals_on(&error);
                 }
             }
         }

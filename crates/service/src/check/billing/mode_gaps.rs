@@ -7,6 +7,7 @@ use tollkeeper_engine::billing::totals::{
 use tollkeeper_engine::billing::totals_store::Totals;
 use tollkeeper_engine::chain::are_linked;
 use tollkeeper_engine::charge::{Amend, Charge};
+use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::time::{Now, UtcTime};
 use tollkeeper_policy::{Limit, Scratch};
 
@@ -51,18 +52,44 @@ pub(in crate::check) fn record_shadow_overrun_gap(
     position: usize,
     charges: &[Charge],
 ) {
-    for charge in charges.iter().filter(|charge| are_linked(charge, &charges[position])) {
-        if let Some(limit) =
-            namer.handle.limit(charge.limit).filter(|limit| limit.retention.keep.is_some())
-        {
+    let links = || charges.iter().filter(|charge| are_linked(charge, &charges[position]));
+    let has_window = |limit: &Limit| {
+        links().any(|charge| charge.limit == limit.id && !matches!(charge.quota, Quota::Blocked(_)))
+    };
+
+    let mut needs_lookup = false;
+    for charge in links() {
+        let Some(limit) = namer.handle.limit(charge.limit) else { continue };
+        needs_lookup |=
+            namer.handle.limits().fallback_of(limit).any(|(_, fallback)| !has_window(fallback));
+        if limit.retention.keep.is_none() {
+            continue;
+        }
+        if has_window(limit) {
             let scope = GapScope::for_charge(charge, to_epoch_secs(namer.now.calendar()));
             record_mode_gap(deferred_writes, namer, position, limit, scope, GapCause::Shadow);
+        } else {
+            needs_lookup = true;
         }
+    }
+    if !needs_lookup {
+        return;
+    }
+
+    // A blocked limit's charge has no window, and a link that was cut from the chain has no charge.
+    let ids: Vec<_> = links().map(|charge| charge.limit).collect();
+    let context = namer.loaded.context(namer.now);
+    let mut totals = Vec::new();
+    (namer.with_request)(position, &mut |request| {
+        totals = namer.handle.totals_of_links(&ids, request, &context, &mut Scratch::default());
+    });
+    for (limit, scope) in totals.into_iter().filter(|(limit, _)| !has_window(limit)) {
+        record_mode_gap(deferred_writes, namer, position, limit, scope, GapCause::Shadow);
     }
 }
 
 /// Records gaps in the totals that a served request would have changed if their limits were not
-/// off.
+/// off, and could use the request's attributes.
 #[inline]
 pub(in crate::check) fn record_unbilled_gaps(
     deferred_writes: DeferredWrites<'_>,
@@ -89,7 +116,12 @@ pub(in crate::check) fn record_unbilled_gaps(
             }
             _ => GapCause::Off,
         };
-        for (limit, scope) in handle.unbilled_totals(part, &loaded.context(namer.now), scratch) {
+        let is_served = match item.stored().operation {
+            Operation::Amend { amend, .. } => amend == Amend::AddCost,
+            _ => true,
+        };
+        let context = loaded.context(namer.now);
+        for (limit, scope) in handle.unbilled_totals(part, is_served, &context, scratch) {
             record_mode_gap(deferred_writes, &namer, 0, limit, scope, cause);
         }
     });

@@ -59,7 +59,7 @@ impl<'a> Amendment<'a> {
         }
 
         let limits = &self.requests.limits[resolved.limits()];
-        if resolved.is_unbilled
+        if (resolved.is_unbilled || (resolved.is_unbillable && handle.allows_all(context)))
             && handle.limits().has_totals()
             && misses_total(amend, named.as_ref(), limits)
         {

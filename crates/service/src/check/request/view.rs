@@ -88,7 +88,7 @@ impl<'a> ItemView<'a> {
         self.command().id()
     }
 
-    /// Visits the parts for which a limit with `keep` is off.
+    /// Visits the parts for which a limit with `keep` is off, or could not use the attributes.
     #[inline]
     pub(crate) fn with_unbilled_parts(self, visit: &mut dyn FnMut(&RequestPart<'_>)) {
         let parts = match self.stored().operation {
@@ -103,7 +103,10 @@ impl<'a> ItemView<'a> {
         };
 
         for part in &self.requests.inputs.parts[parts] {
-            if let Some(Ok(Resolved { is_unbilled: true, .. })) = part.resolved {
+            if let Some(Ok(
+                Resolved { is_unbilled: true, .. } | Resolved { is_unbillable: true, .. },
+            )) = part.resolved
+            {
                 self.requests.inputs.with_part(part, visit);
             }
         }
