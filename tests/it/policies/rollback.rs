@@ -201,6 +201,7 @@ fn check_totals(server: &Server, preview: &Preview, before: &[TotalRow], is_past
 }
 
 /// Applies `edits`, and rolls back after `duration`. Returns false if the edits conflict.
+#[expect(clippy::print_stdout, reason = "a failure must show its change and the preview")]
 fn apply_and_roll_back(edits: &[(&str, &str)], duration: &str) -> bool {
     let directory = Directory::new("rollback");
     let edited = edits.iter().fold(API.to_owned(), |api, (from, to)| api.replace(from, to));

@@ -108,18 +108,8 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
     }
     let status = StatusCode::from_u16(rendered.status());
     let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    let mut response = HttpResponse {
-        status: status_for_proxy(&request, status, decision),
-        headers: Headers::default(),
-        body: rendered
-            .body()
-            .map_or_else(Bytes::new, |body| Bytes::copy_from_slice(body.as_bytes())),
-        stream: None,
-    };
-    append_headers(port, &mut response.headers, handle, &rendered);
-    if let Some(content_type) = rendered.content_type() {
-        response.headers.set("content-type", content_type);
-    }
+    let mut response =
+        rendered_response(port, handle, &rendered, status_for_proxy(&request, status, decision));
     append_builtin_headers(&mut response.headers, decision, problem);
     add_report_header(&mut response, Some(handle));
 
@@ -135,6 +125,22 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
         None => advise_on_permits(port, handle, &batch.item(index).outcome()),
     }
     Ok(denial_for_client(&request, &check, nginx.as_ref(), response))
+}
+
+fn rendered_response(
+    port: &ApiPort,
+    handle: &Handle,
+    rendered: &RenderedReply,
+    status: StatusCode,
+) -> HttpResponse {
+    let body =
+        rendered.body().map_or_else(Bytes::new, |body| Bytes::copy_from_slice(body.as_bytes()));
+    let mut response = HttpResponse { status, headers: Headers::default(), body, stream: None };
+    append_headers(port, &mut response.headers, handle, rendered);
+    if let Some(content_type) = rendered.content_type() {
+        response.headers.set("content-type", content_type);
+    }
+    response
 }
 
 /// Converts the denial of a gRPC call to gRPC's format, and returns other denials unchanged.
