@@ -361,6 +361,10 @@ fn a_blocked_or_unreached_limit_lists_the_gap_of_an_overrun() {
         (chain(false), &["b account=ada block", "* * shadow"]),
         (chain(true), &["a * shadow"]),
         (format!("limit.a = {{ {kept}, mode = 'shadow' }}"), &["a account=ada block"]),
+        (
+            format!("limit.a = {{ {kept}, mode = 'shadow', charge = 'debt' }}"),
+            &["a account=ada block"],
+        ),
     ] {
         let directory = Directory::new("allow-cut-links");
         let daemon = serve_overridden(&directory, &limits, overrides);

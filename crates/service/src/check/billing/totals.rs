@@ -123,7 +123,8 @@ pub(in crate::check) fn after_outcome(
         Outcome::Decided(Decision { verdict: Verdict::Allow, now, .. }) => {
             let readings = item.requests.outcomes.readings(outcome);
             for (position, (charge, reading)) in charges.iter().zip(readings).enumerate() {
-                if is_shadow_overrun(charge, reading) {
+                // Only a limit in shadow mode allows a retroactive cost while it is blocked.
+                if is_shadow_overrun(charge, reading) || is_blocked_retroactive(charge, charges) {
                     let namer = Namer { handle, with_request, loaded, now };
                     record_shadow_overrun_gap(deferred_writes, &namer, position, charges);
                 }
