@@ -15,9 +15,13 @@
     [/^docs\/reference\/(commands|http)\//, 0.75],
   ];
 
-  function sectionWeight(ref, section) {
+  // The list of all flags has some words of almost any query, so it has its full weight only in a search for a flag.
+  const FLAG_LIST = { url: "docs/reference/settings.html#server-flags", weight: 0.6 };
+
+  function sectionWeight(query, ref, section) {
     if (/^This page (has moved|is now)/.test(section.body)) return 0;
     const url = window.search.doc_urls[ref];
+    if (url === FLAG_LIST.url && !query.includes("--")) return FLAG_LIST.weight;
     return PAGE_WEIGHTS.find(([pattern]) => pattern.test(url))?.[1] ?? 1;
   }
 
@@ -58,7 +62,7 @@
     return [...scores]
       .map(([ref, score]) => {
         const doc = store.getDoc(ref);
-        return { ref, doc, score: score * sectionWeight(ref, doc) * phraseWeight(query, doc) };
+        return { ref, doc, score: score * sectionWeight(query, ref, doc) * phraseWeight(query, doc) };
       })
       .filter(({ score }) => score > 0)
       .sort((first, second) => second.score - first.score);
