@@ -13,7 +13,7 @@ use core::num::NonZeroU32;
 
 use crate::batch::{CommandBatch, Operands, Outcomes, SubmitError};
 use crate::billing::payment::is_skipped_link;
-use crate::billing::totals::{Span, Window, to_epoch_secs};
+use crate::billing::totals::{Span, Window, from_epoch_secs, to_epoch_secs};
 use crate::billing::totals_store::Totals;
 use crate::charge::{Amend, Charge, LimitId};
 use crate::command::{Command, Outcome};
@@ -221,7 +221,8 @@ impl LocalFallback {
             // An in-doubt request is stored as a refund of 0 units with an idempotency key. This is
             // unambiguous, because a correction's refund never has a key.
             for _ in 0..BATCH_ITEMS_MAX {
-                let Some(InDoubtRequest { id, charges, at, second }) = self.in_doubt.pop() else {
+                let Some(InDoubtRequest { id, charges, at, second, .. }) = self.in_doubt.pop()
+                else {
                     break;
                 };
                 let amend = Amend::Refund {
@@ -262,6 +263,7 @@ impl LocalFallback {
                     id,
                     charges: charges.to_vec(),
                     at: charged_at,
+                    denied_at: from_epoch_secs(second.saturating_add(1)),
                     second,
                 });
             } else if let Some(correction) = correction_from_command(command, charges, step) {

@@ -16,7 +16,7 @@ use crate::billing::totals::{Gap, GapCause, Span, Window, to_epoch_secs};
 use crate::charge::Charge;
 use crate::numbering::{LimitIdEpoch, LimitNumbering};
 use crate::session::{CompletedRequest, RequestId};
-use crate::time::{Nanos, Now, Timestamp};
+use crate::time::{Nanos, Now, Timestamp, UtcTime};
 
 use super::corrections::Correction;
 use super::pending_events::PendingEvents;
@@ -39,7 +39,9 @@ pub struct InDoubtRequest {
     /// A cluster time. With a session's id, no attempt was charged before it. With a text key, a
     /// charge after it belongs to a later attempt.
     pub at: Timestamp,
-    /// The time of the denial, in Unix seconds.
+    /// The calendar time of the denial.
+    pub denied_at: UtcTime,
+    /// The time of the denial by which gaps are dated, in Unix seconds.
     pub second: u32,
 }
 
@@ -50,6 +52,19 @@ impl InDoubtRequest {
             from: self.second.saturating_sub(IN_DOUBT_TIMEOUT.as_secs_ceil() as u32),
             to: self.second,
         }
+    }
+
+    /// Returns whether the log completed the request after the denial.
+    ///
+    /// Cluster time alone cannot tell. A new leader that received the last entry late continues from
+    /// an earlier cluster time than this node had reached, and makes up only for the wall time.
+    fn is_completed_later(
+        &self,
+        completed: CompletedRequest,
+        calendar_at: impl Fn(Timestamp) -> Option<UtcTime>,
+    ) -> bool {
+        completed.completed_at > self.at
+            || calendar_at(completed.completed_at) > Some(self.denied_at)
     }
 
     fn record_gap(&self, span: Span, pending_events: &mut PendingEvents) {
@@ -117,6 +132,7 @@ impl InDoubtRequests {
         if let Some(InDoubtEntry { request: known, .. }) = self.by_id.get_mut(&request.id) {
             if let RequestId::Key(_) = request.id {
                 known.at = known.at.max(request.at);
+                known.denied_at = known.denied_at.max(request.denied_at);
             }
         } else if self.by_id.len() < self.capacity {
             self.by_id.insert(request.id, InDoubtEntry { request, healthy_since: None });
@@ -147,6 +163,7 @@ impl InDoubtRequests {
     pub(super) fn resolve(
         &mut self,
         find_completed: impl Fn(RequestId) -> Option<CompletedRequest>,
+        calendar_at: impl Fn(Timestamp) -> Option<UtcTime>,
         is_healthy: bool,
         now: Now,
         pending_events: &mut PendingEvents,
@@ -167,7 +184,7 @@ impl InDoubtRequests {
                     request.undo(find_completed, now, pending_events, &mut corrections)
                 }
                 // The charge belongs to a later attempt.
-                RequestId::Key(_) if find_completed.completed_at > request.at => {}
+                RequestId::Key(_) if request.is_completed_later(find_completed, &calendar_at) => {}
                 // Wait, so that a replay that the caller was not told about can be revoked.
                 RequestId::Key(_) if is_watched => return true,
                 // The caller has retried, and has seen the allow.
@@ -177,5 +194,64 @@ impl InDoubtRequests {
             false
         });
         corrections
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::charge::LimitId;
+    use crate::key::Key;
+    use crate::kinds::{Boundaries, Period};
+    use crate::quota::Quota;
+    use crate::session::IdempotencyKey;
+    use crate::state::WallTimeSteps;
+
+    use super::*;
+
+    fn at(time_millis: u64, wall_millis: u64) -> Now {
+        let time = Timestamp::from_nanos(time_millis * 1_000_000);
+        Now::new(time, UtcTime::from_nanos(wall_millis * 1_000_000))
+    }
+
+    /// Regression: a successful retry looked like an earlier attempt after an election that had lost
+    /// cluster time, and left a gap.
+    #[test]
+    fn only_a_charge_before_the_denial_leaves_a_gap() {
+        let day = Boundaries { opens_at: 0, ends_at: 86_400, next_ends_at: 172_800 };
+        let quota = Quota::calendar(9, Period::Day, day).unwrap();
+        let charges = vec![Charge::new(Key::from_words([1, 2]), quota, 1, LimitId(1))];
+        let id = RequestId::Key(IdempotencyKey {
+            hash: Default::default(),
+            request_hash: 1,
+            ttl_secs: 600,
+            owner: 0,
+            is_adjustment: false,
+        });
+        // The old leader's last entry is at 10 s, and the new leader's first is 0.5 s behind.
+        let mut steps = WallTimeSteps::default();
+        for entry in [at(9_000, 9_000), at(10_000, 10_000), at(10_010, 10_510), at(12_000, 12_500)]
+        {
+            steps.observe(entry, Nanos::from_secs(3));
+        }
+
+        for (denied, completed, has_gap) in [
+            (at(10_400, 10_400), 9_950, true),
+            (at(10_400, 10_400), 10_020, false),
+            (at(10_600, 10_600), 10_020, true),
+            (at(11_000, 11_500), 10_900, true),
+            (at(11_000, 11_500), 11_100, false),
+        ] {
+            let (mut requests, mut events) = (InDoubtRequests::new(0), PendingEvents::default());
+            let (charges, denied_at) = (charges.clone(), denied.utc);
+            let request = InDoubtRequest { id, charges, at: denied.time, denied_at, second: 10 };
+            requests.push(request, &mut events);
+            let completed_at = at(completed, 0).time;
+            let found = |_| Some(CompletedRequest { completed_at, ..CompletedRequest::default() });
+            for now in [at(12_000, 12_500), at(20_000, 20_500)] {
+                requests.resolve(found, |time| steps.calendar_at(time), true, now, &mut events);
+            }
+            assert!(requests.is_empty());
+            assert_eq!(events.has_gaps(), has_gap, "{denied:?}, completed at {completed} ms");
+        }
     }
 }

@@ -53,7 +53,7 @@ use crate::kinds::{CounterStorage, Fill};
 use crate::numbering::{LimitIdEpoch, LimitNumbering};
 use crate::quota::Quota;
 use crate::session::{CompletedRequest, RequestId};
-use crate::time::{Nanos, Now};
+use crate::time::{Nanos, Now, Timestamp, UtcTime};
 
 use corrections::CorrectionQueue;
 use counters::{CounterId, FallbackCounters};
@@ -443,11 +443,17 @@ impl LocalFallback {
     pub fn resolve_in_doubt(
         &mut self,
         find_completed: impl Fn(RequestId) -> Option<CompletedRequest>,
+        calendar_at: impl Fn(Timestamp) -> Option<UtcTime>,
         is_healthy: bool,
         now: Now,
     ) {
-        let corrections =
-            self.in_doubt.resolve(find_completed, is_healthy, now, &mut self.pending_events);
+        let corrections = self.in_doubt.resolve(
+            find_completed,
+            calendar_at,
+            is_healthy,
+            now,
+            &mut self.pending_events,
+        );
         for correction in corrections {
             self.enqueue_correction(correction);
         }

@@ -11,7 +11,7 @@
 
 use alloc::vec::Vec;
 
-use crate::time::{Nanos, Now, Timestamp};
+use crate::time::{Nanos, Now, Timestamp, UtcTime};
 
 /// The maximum number of recorded steps. Beyond it, the two oldest are merged.
 const STEPS_MAX: usize = 32;
@@ -33,6 +33,8 @@ pub struct WallTimeSteps {
     steps: Vec<WallTimeStep>,
     /// The time last observed, or the default if there is none.
     last: Now,
+    /// The cluster time since which no step was observed. Not part of the replicated state.
+    steady_since: Timestamp,
 }
 
 impl WallTimeSteps {
@@ -54,12 +56,24 @@ impl WallTimeSteps {
     /// Records a step if one has occurred since the last call. Share holders may already have given
     /// clients a cluster time up to `lease` later than `now`, so the step is dated that much later.
     pub fn observe(&mut self, now: Now, lease: Nanos) {
-        if let Some(size) = self.gain(now) {
+        let gain = self.gain(now);
+        if gain.is_some() || self.last == Now::default() {
+            self.steady_since = now.time;
+        }
+        if let Some(size) = gain {
             self.push(WallTimeStep { at: now.time.after(lease), size });
         }
         if now.time >= self.last.time {
             self.last = now;
         }
+    }
+
+    /// Returns the calendar time at the past cluster time `time`, unless wall time may have stepped
+    /// since.
+    pub fn calendar_at(&self, time: Timestamp) -> Option<UtcTime> {
+        let age = self.last.time.since(time);
+        let nanos = self.last.calendar().as_nanos().checked_sub(age.get())?;
+        (self.steady_since..=self.last.time).contains(&time).then(|| UtcTime::from_nanos(nanos))
     }
 
     /// Records that the clock was set. Windows have moved and earlier charges can no longer be

@@ -111,6 +111,7 @@ impl<'a> DeferredWrites<'a> {
         let mut local = self.lock();
         local.resolve_in_doubt(
             |id| self.core.state.completed_request(id),
+            |time| self.core.state.wall_time_steps().calendar_at(time),
             is_log_healthy,
             self.local.fallback_time(self.core, now),
         );

@@ -24,7 +24,9 @@
 
 use tollkeeper_engine::batch::{Command, Outcome, Outcomes, SubmitError};
 use tollkeeper_engine::billing::payment::refund_by_link;
-use tollkeeper_engine::billing::totals::{Gap, GapCause, Span, Window, is_billed, to_epoch_secs};
+use tollkeeper_engine::billing::totals::{
+    Gap, GapCause, Span, Window, from_epoch_secs, is_billed, to_epoch_secs,
+};
 use tollkeeper_engine::chain::are_linked;
 use tollkeeper_engine::charge::{Amend, Charge, ChargeOn, Effect};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
@@ -36,10 +38,11 @@ use tollkeeper_engine::local::{
 use tollkeeper_engine::numbering::{LimitIdEpoch, LimitNumbering};
 use tollkeeper_engine::reservation::ReservationId;
 use tollkeeper_engine::session::RequestId;
-use tollkeeper_engine::time::{Now, Timestamp};
+use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
 
 use crate::{Consensus, Core, LoadedPolicy};
 
+use super::billing::estimate_calendar;
 use super::billing::names::emit_missing_names;
 use super::request::ItemView;
 
@@ -70,6 +73,8 @@ pub(super) struct UnreconciledRequest {
     node_second: Option<u32>,
     /// See [`InDoubtRequest::at`].
     in_doubt_since: Timestamp,
+    /// The calendar time of the response.
+    responded_at: UtcTime,
     /// Encoded events that name the request's totals.
     pub(super) name_events: Vec<u8>,
 }
@@ -212,6 +217,7 @@ impl UnreconciledRequest {
                 Some(RequestId::Numbered { .. }) => core.clock.sweep_time(0).time,
                 _ => now.time,
             },
+            responded_at: core.log().map_or(now.calendar(), |log| estimate_calendar(log, now)),
             name_events,
         };
         if let Some(log) = core.log() {
@@ -421,8 +427,16 @@ impl UnreconciledRequest {
         }
 
         let is_denied = self.sent_verdict == Some(Verdict::Deny);
-        let in_doubt_request =
-            |charges| InDoubtRequest { id, charges, at: self.in_doubt_since, second: self.span.to };
+        // If the clocks disagree, the later one keeps more requests in doubt.
+        let latest_second = self.system_clock_second.unwrap_or(self.span.to);
+        let denied_at = self.responded_at.max(from_epoch_secs(latest_second));
+        let in_doubt_request = |charges| InDoubtRequest {
+            id,
+            charges,
+            at: self.in_doubt_since,
+            denied_at,
+            second: self.span.to,
+        };
         if let RequestId::Key(_) = id {
             return (is_denied && !self.billable.is_empty())
                 .then(|| in_doubt_request(self.billable.clone()));

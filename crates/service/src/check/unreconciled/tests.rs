@@ -102,6 +102,7 @@ fn overage_after_race(state: &State, charges: Vec<Charge>, refunded: u64) -> (Op
         system_clock_second: None,
         node_second: None,
         in_doubt_since: now.time,
+        responded_at: now.utc,
         name_events: Vec::new(),
     };
 
