@@ -178,10 +178,10 @@ impl Trial {
 
     fn round(&mut self, fault: Fault, victim: Victim) {
         let midnight = self.end_of_today() + DAY;
-        // A share holder that is lost within one lease of the wall time step may still have
-        // unreported units from the previous round's day.
+        // A share holder may have unreported units from the previous round's day until it flushes
+        // one lease after the wall time step. An idle holder flushes every 0.75 leases.
         let flushed_after =
-            SECOND.mul_f64(1.25 * self.site.election_timeout.div_duration_f64(USUAL));
+            SECOND.mul_f64(1.75 * self.site.election_timeout.div_duration_f64(USUAL));
         self.site.step_wall_time_to(midnight - EVENING - flushed_after);
         sleep(flushed_after);
 
