@@ -231,7 +231,8 @@ fn a_proxy_gets_no_503_for_a_report_in_doubt() {
         for follower in followers {
             follower.signal("CONT");
         }
-        (answer.error().0 == "UNKNOWN_OUTCOME").then_some(answer.status)
+        // A node that already knows that it has no quorum counts the report locally, and succeeds.
+        (answer.status >= 400 && answer.error().0 == "UNKNOWN_OUTCOME").then_some(answer.status)
     });
     assert_eq!(status, 500);
 }
