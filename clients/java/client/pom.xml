@@ -31,6 +31,10 @@
             <goals>
               <goal>test-jar</goal>
             </goals>
+            <configuration>
+              <!-- Maven resolves test dependencies even with -Dmaven.test.skip, so the jar must exist. -->
+              <skip>false</skip>
+            </configuration>
           </execution>
         </executions>
       </plugin>
