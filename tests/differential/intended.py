@@ -57,6 +57,14 @@ def is_report_without_status_on_free_route(request, api):
     return request["op"] == "report" and is_free and not all(values.get("status") for values in attribute_sets(request))
 
 
+def disables_kept_limit_for_all_keys(step, api):
+    if step["op"] != "overrides":
+        return False
+    override = step["body"]
+    return override.get("mode") in ("off", "shadow") and override["key"] == "*" and any(
+        "keep" in limit and override["limit"] in (name, "*") for name, limit in api["limit"].items())
+
+
 INTENDED = [
     Intended(
         name="unlimited limit without its key",
@@ -75,6 +83,12 @@ INTENDED = [
         reason="No status could have a cost, so the total is exact. 0.6.0 recorded a gap, and 0.5.0 did not.",
         upgrade_note="A report needs no status on a route that is free for every status",
         steps=is_report_without_status_on_free_route,
+    ),
+    Intended(
+        name="disabled limit without its key",
+        reason="The override lets a request without the key pass unbilled. 0.6.0 recorded no gap for that request.",
+        upgrade_note="all current totals of that limit get an `off` gap",
+        steps=disables_kept_limit_for_all_keys,
     ),
     Intended(
         name="maximum number of connections",
