@@ -70,7 +70,7 @@ public record Reply(int status, List<Header> headers, byte[] body) {
   }
 
   @Override
-  public String toString() {
+  public final String toString() {
     return "Reply[status=%s, headers=%s, body=%s]"
         .formatted(status, headers, new String(body, UTF_8));
   }
