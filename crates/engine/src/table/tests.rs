@@ -208,7 +208,9 @@ fn growth_and_shrinking_keep_every_counter() {
 /// time.
 fn storm(check: impl Fn(Now) -> bool + Sync) -> (u64, Now) {
     let checks: u64 = tiered(200_000, 1_000_000, 1_000_000);
-    let (clock, passed) = (AtomicU64::new(1), AtomicU64::new(0));
+    // A thread can be preempted after it takes a tick, so the first check precedes the threads.
+    let passed = AtomicU64::new(check(moment(SECOND / checks)).into());
+    let clock = AtomicU64::new(2);
     std::thread::scope(|scope| {
         for _ in 0..8 {
             scope.spawn(|| {
