@@ -119,7 +119,7 @@ impl Tail<'_> {
     ///
     /// # Errors
     ///
-    /// Fails if the node has [`WATCHERS_MAX`] watchers.
+    /// Fails if the node has `WATCHERS_MAX` watchers.
     pub fn subscribe(self, query: TailQuery) -> Result<Subscription, TooManyWatchers> {
         let key_space = KeySpace::derive(&self.watchers.seed, [&b"tail"[..]]);
         let (sender, events) = mpsc::channel(QUEUED_MAX);
