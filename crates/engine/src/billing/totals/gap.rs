@@ -47,7 +47,7 @@ impl Span {
 }
 
 /// The reason for a gap. The discriminants are stored in snapshots and the log.
-/// `docs/billing/totals.md` explains each cause.
+/// `docs/reference/billing.md#causes-of-gaps` explains each cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GapCause {
     /// The gap comes from format 5, which records no causes.
