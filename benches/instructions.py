@@ -28,6 +28,7 @@ from frontend_clients import Client, envoy, forward_auth, json_check, redis
 from servers import Node, planned, require, start
 
 RISE_MAX = 1.1
+KEYS = 1000
 MAIN_THREAD = "-01"
 MEASUREMENTS = Path(__file__).resolve().parent.parent / "docs/internals/measurements.md"
 
@@ -58,6 +59,17 @@ limit.rate = { on = "read", per = ["team"], bucket = "100/hour burst 50000" }
 limit.daily = { on = "read", per = ["team"], calendar = "500000/day" }
 """
 JOB_REQUEST = "GET /v1/items/7"
+
+# The job, with an API key that maps to an account and a tier, a sliding window and totals.
+ACCOUNT_JOB = """schema = 1
+[api.shop]
+tiers = ["free", "pro"]
+subject.account = ["api_key"]
+headers.preset = "x-ratelimit"
+class.read = ["GET /v1/items/*"]
+limit.rate = { on = "read", per = ["account"], sliding.tier = { free = "10/min", pro = "50000/min" } }
+limit.daily = { on = "read", per = ["account"], calendar.tier = { free = "99/day", pro = "500000/day" }, keep = "35day" }
+"""
 
 # The plan is used up by the first check, so credits pay.
 SELLING = """schema = 1
@@ -115,6 +127,7 @@ CASES = [
     Case("sliding", "sliding"),
     Case("client", JOB_REQUEST, policy=JOB, checks=100_000, as_client=True),
     Case("client denied", JOB_REQUEST, policy=JOB_DENIED, checks=100_000, as_client=True),
+    Case("client account", JOB_REQUEST, policy=ACCOUNT_JOB, checks=100_000, as_client=True),
     Case("cluster", nodes=3, has_data=True),
     Case("cluster client", JOB_REQUEST, nodes=3, has_data=True, policy=JOB, checks=100_000, as_client=True),
     Case("cluster kept", JOB_REQUEST, nodes=3, has_data=True, policy=JOB_KEPT, checks=100_000, as_client=True),
@@ -167,7 +180,7 @@ def send(case: Case, client: str, folder: str, ports: list[int], checks: int) ->
         return
     servers = ",".join(f"127.0.0.1:{port}" for port in ports[: case.connections])
     bench = [client, "bench", f"--server={servers}", f"--requests={checks}", "--api=shop", f"--class={case.limits}"]
-    keys = 1 if case.customer else case.keys or min(1000, case.checks // 50)
+    keys = 1 if case.customer else case.keys or min(KEYS, case.checks // 50)
     bench += [f"--keys={keys}", f"--connections={case.connections}"]
     bench += [f"--in-flight={case.in_flight}", *(["--tls=client"] if case.tls else [])]
     if case.as_client:
@@ -194,6 +207,13 @@ def open_account(customer: Customer, node: Node) -> None:
         node.run(f"reserve shop one team={team}")
 
 
+def record_identities(node: Node) -> None:
+    """Gives each key of `bench` an account of its own."""
+    rows = [f"{key:08},account-{key},pro" for key in range(KEYS)]
+    (node.directory / "identities.csv").write_text("\n".join(["api_key,account,tier", *rows]))
+    node.run("identity import identities.csv")
+
+
 def tell_callgrind(nodes: list[Node], *command: str) -> None:
     for node in nodes:
         vgdb = ["vgdb", f"--vgdb-prefix={node.directory}/vgdb", f"--pid={node.process.pid}"]
@@ -214,6 +234,8 @@ def profile(server: str, client: str, folder: str, run: str, case: Case) -> list
         if case.customer:
             open_account(case.customer, nodes[0])
             tell_callgrind(nodes, "instrumentation", "on")
+        if case.policy == ACCOUNT_JOB:
+            record_identities(nodes[0])
         send(case, client, folder, ports, case.checks // 4)
         tell_callgrind(nodes, "zero")
         began = time.monotonic()

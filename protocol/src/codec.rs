@@ -9,7 +9,7 @@ use core::fmt;
 
 use crate::error::{DecodeError, EncodeError};
 use crate::header::{CALL_FIELD, Envelope, FLAGS_FIELD, Flags, OP_FIELD, Op};
-use crate::limits::{HEADER_BYTES, NAME_BYTES_MAX};
+use crate::limits::{HEADER_BYTES, ITEM_HEADER_BYTES, NAME_BYTES_MAX};
 use crate::status::Code;
 
 /// A bounds-checked cursor over the bytes of a message.
@@ -210,7 +210,7 @@ impl<'a> Reader<'a> {
     ///
     /// Fails with `TOO_LARGE` if a value is longer than `max`, or `BAD_FRAME` if a value is
     /// truncated.
-    #[inline]
+    #[inline(always)]
     pub fn sparse(
         &mut self,
         presence: u64,
@@ -448,28 +448,6 @@ impl<'a> Sparse<'a> {
         !matches!(self.0, SparseRepr::Values { may_be_long: false, .. })
     }
 
-    /// Validates like `Reader::sparse`, but builds no error. The values must fill `bytes` exactly.
-    ///
-    /// This is on the fast path, so it walks a plain slice instead of a `Reader`.
-    #[inline(always)]
-    pub(crate) fn try_from_exact(presence: u64, bytes: &'a [u8], max: usize) -> Option<Self> {
-        let mut left = presence;
-        let mut rest = bytes;
-        while left != 0 {
-            left &= left - 1;
-            let (length, after_length) = rest.split_first_chunk()?;
-            let length = usize::from(u16::from_le_bytes(*length));
-            if length > max {
-                return None;
-            }
-            rest = after_length.get(length..)?;
-        }
-        if !rest.is_empty() {
-            return None;
-        }
-        Some(Self(SparseRepr::Wire { presence, reader: Reader::new(bytes, 0) }))
-    }
-
     /// Returns the presence bitmap, in which bit `i` is set if index `i` has a value. The bitmap has no
     /// bit for an index above 63, so [`write`](Self::write) fails if such an index has a value.
     #[inline]
@@ -488,6 +466,16 @@ impl<'a> Sparse<'a> {
     #[inline]
     pub fn iter(&self) -> SparseIter<'a> {
         SparseIter { left: self.presence(), repr: self.0 }
+    }
+
+    /// Returns the wire encoding of the present values, followed by the rest of their message.
+    /// Returns `None` unless the values were decoded.
+    #[inline]
+    pub fn as_wire(&self) -> Option<&'a [u8]> {
+        match self.0 {
+            SparseRepr::Values { .. } => None,
+            SparseRepr::Wire { reader, .. } => Some(reader.rest),
+        }
     }
 
     /// Returns the value at `index`, or `None` if it is absent. Finding any value but the first
@@ -583,16 +571,19 @@ impl fmt::Debug for Writer<'_> {
 
 impl<'b> Writer<'b> {
     /// Starts a message by writing its header. [`Writer::finish`] fills in the length.
-    #[inline]
+    #[inline(always)]
     pub fn begin(out: &'b mut Vec<u8>, envelope: Envelope, op: Op, flags: Flags) -> Self {
         let start = out.len();
         let mut header = [0; HEADER_BYTES];
         header[OP_FIELD].copy_from_slice(&op.0.to_le_bytes());
         header[FLAGS_FIELD].copy_from_slice(&flags.0.to_le_bytes());
-        if let Envelope::Call(call) = envelope {
-            header[CALL_FIELD].copy_from_slice(&call.to_le_bytes());
+        match envelope {
+            Envelope::Call(call) => {
+                header[CALL_FIELD].copy_from_slice(&call.to_le_bytes());
+                out.extend_from_slice(&header);
+            }
+            Envelope::Item => out.extend_from_slice(&header[..ITEM_HEADER_BYTES]),
         }
-        out.extend_from_slice(&header[..envelope.header_bytes()]);
         Self { out, start, error: None }
     }
 
@@ -603,8 +594,31 @@ impl<'b> Writer<'b> {
     }
 
     /// Sets `flags` in the header. The writer must have been created with `begin`.
+    #[inline]
     pub(crate) fn add_flags(&mut self, flags: Flags) {
         flags.set_in(self.out.get_mut(self.start..).unwrap_or_default());
+    }
+
+    /// Returns the position of the next byte, for [`Self::patch`].
+    #[inline(always)]
+    pub(crate) fn position(&self) -> usize {
+        self.out.len()
+    }
+
+    /// Writes the first `length` of `bytes`. Copying a fixed number of bytes needs no call.
+    #[inline(always)]
+    pub(crate) fn prefix<const N: usize>(&mut self, bytes: [u8; N], length: usize) {
+        let end = self.out.len() + length;
+        self.out.extend_from_slice(&bytes);
+        self.out.truncate(end);
+    }
+
+    /// Overwrites bytes that were written at `position`.
+    #[inline(always)]
+    pub(crate) fn patch<const N: usize>(&mut self, position: usize, bytes: [u8; N]) {
+        if let Some(to) = self.out.get_mut(position..).and_then(<[u8]>::first_chunk_mut) {
+            *to = bytes;
+        }
     }
 
     /// Writes one byte.
@@ -638,7 +652,7 @@ impl<'b> Writer<'b> {
     }
 
     /// Writes a byte string of at most `max` bytes, prefixed with a `u16` length.
-    #[inline]
+    #[inline(always)]
     pub fn bytes16(&mut self, field: &'static str, bytes: &[u8], max: usize) {
         if self.check(field, bytes.len() as u64, max.min(usize::from(u16::MAX)) as u64) {
             self.u16(bytes.len() as u16);
@@ -670,7 +684,7 @@ impl<'b> Writer<'b> {
     ///
     /// Fails if a field exceeded its maximum, or the message is longer than `max` bytes including
     /// its header. The buffer is then restored to its original length.
-    #[inline]
+    #[inline(always)]
     pub fn finish(mut self, max: usize) -> Result<(), EncodeError> {
         let length = self.out.len() - self.start;
         self.check("length", length as u64, max as u64);
@@ -692,7 +706,7 @@ impl<'b> Writer<'b> {
         }
     }
 
-    #[cold]
+    #[inline(always)]
     fn roll_back(self, error: EncodeError) -> Result<(), EncodeError> {
         self.out.truncate(self.start);
         Err(error)

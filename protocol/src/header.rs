@@ -12,7 +12,6 @@ use core::ops::Range;
 
 use crate::limits::HEADER_BYTES;
 
-pub(crate) const LENGTH_FIELD: Range<usize> = 0..4;
 pub(crate) const OP_FIELD: Range<usize> = 4..6;
 pub(crate) const FLAGS_FIELD: Range<usize> = 6..8;
 pub(crate) const CALL_FIELD: Range<usize> = 8..16;
@@ -271,9 +270,10 @@ impl Flags {
     /// Sets these flags in an encoded frame or batch item. `message` must start at the header.
     ///
     /// Use this for flags that do not change the body, such as [`Flags::CAN_WAIT`].
+    #[inline]
     pub fn set_in(self, message: &mut [u8]) {
-        for (byte, bits) in message.iter_mut().skip(FLAGS_FIELD.start).zip(self.0.to_le_bytes()) {
-            *byte |= bits;
+        if let Some(field) = message.get_mut(FLAGS_FIELD).and_then(<[u8]>::first_chunk_mut) {
+            *field = (u16::from_le_bytes(*field) | self.0).to_le_bytes();
         }
     }
 }

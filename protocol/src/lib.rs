@@ -35,6 +35,7 @@ pub mod trailer;
 pub mod error;
 
 pub mod codec;
+mod decimal;
 
 #[cfg(feature = "client")]
 pub mod client;

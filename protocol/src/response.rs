@@ -24,7 +24,7 @@ use reservation::FollowUpAnswer;
 
 pub use batch::{BatchAnswer, BatchResponse};
 pub use change::{ReleaseAnswer, RenewAnswer, SetAnswer};
-pub use check::{Answer, LimitNumbers, NO_TIME, Numbers, Rendered, Terse, UNLIMITED};
+pub use check::{Answer, AnswerWriter, LimitNumbers, NO_TIME, Numbers, Rendered, Terse, UNLIMITED};
 pub use connection::{GoAway, HelloAnswer, Maxima, PingAnswer, SessionAnswer};
 pub use error::{Detail, ErrorAnswer};
 pub use prepare::{LimitInfo, PrepareAnswer, Slot, StaticHeader, encode_prepare_answer};

@@ -35,7 +35,7 @@ impl<'a> Usage<'a> {
     ///
     /// Returns the error to send to the client.
     pub fn decode(message: &Message<'a>) -> Result<Self, DecodeError> {
-        let Check { handle, layout, values, .. } = Check::decode_any(message, Intent::Peek)?;
+        let Check { handle, layout, values, .. } = Check::decode(message, Intent::Peek)?;
         Ok(Self { handle, layout, values })
     }
 

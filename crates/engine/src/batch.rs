@@ -75,6 +75,8 @@ pub struct CommandDetails {
     pub adjustments: Vec<LimitAdjustment>,
     /// An input: the caller sets the budget before it applies the next command.
     pub growth_budget: GrowthBudget,
+    /// Whether nobody reads the outcomes, so that a decision needs no binding limit.
+    pub(super) is_unread: bool,
     /// The earlier commands of the batch that are waiting for quota share holders.
     pub(super) waits: BatchWaits,
 }
@@ -91,8 +93,8 @@ pub struct Outcomes {
     /// The reply from the last record of effects.
     pub reply: Vec<u8>,
     readings: Vec<Reading>,
-    /// For each command, where its readings end in `readings`.
-    reading_ends: Vec<usize>,
+    /// For each command, its range of `readings`.
+    reading_ranges: Vec<Range<usize>>,
     /// Each receipt with the index of its command, sorted by that index.
     receipts: Vec<(usize, Receipt)>,
     /// Each change with the index of its command.
@@ -103,12 +105,13 @@ impl Outcomes {
     #[inline(always)]
     pub fn push(&mut self, outcome: Outcome, readings: &[Reading]) {
         self.list.push(outcome);
+        let start = self.readings.len();
         match readings {
             // A copy of constant size needs no call to `memcpy`.
             [reading] => self.readings.push(*reading),
             _ => self.readings.extend_from_slice(readings),
         }
-        self.reading_ends.push(self.readings.len());
+        self.reading_ranges.push(start..start + readings.len());
     }
 
     /// Appends `outcome`, and moves or copies the rest of the command's results out of `details`.
@@ -141,13 +144,12 @@ impl Outcomes {
         else {
             return None;
         };
-        let start = index.checked_sub(1).map_or(0, |before| self.reading_ends[before]);
-        Some((decision, self.readings.get_mut(start..*self.reading_ends.get(index)?)?))
+        Some((decision, self.readings.get_mut(self.reading_ranges.get(index)?.clone())?))
     }
 
     pub(super) fn reserve(&mut self, batch: &CommandBatch) {
         self.list.reserve(batch.commands.len());
-        self.reading_ends.reserve(batch.commands.len());
+        self.reading_ranges.reserve(batch.commands.len());
         self.readings.reserve(batch.charges.len());
     }
 
@@ -183,25 +185,23 @@ impl Outcomes {
         self.now = other.now;
         self.list.extend(other.list);
         self.readings.extend(other.readings);
-        self.reading_ends.extend(other.reading_ends.into_iter().map(|end| readings_before + end));
+        let shift =
+            |range: Range<usize>| readings_before + range.start..readings_before + range.end;
+        self.reading_ranges.extend(other.reading_ranges.into_iter().map(shift));
     }
 
+    #[inline]
     pub fn clear(&mut self) {
         self.list.clear();
         self.readings.clear();
-        self.reading_ends.clear();
+        self.reading_ranges.clear();
         self.receipts.clear();
         self.adjustments.clear();
     }
 
-    #[inline]
+    #[inline(always)]
     pub fn readings(&self, index: usize) -> &[Reading] {
-        let start =
-            index.checked_sub(1).map_or(Some(0), |before| self.reading_ends.get(before).copied());
-        match (start, self.reading_ends.get(index)) {
-            (Some(start), Some(end)) => &self.readings[start..*end],
-            _ => &[],
-        }
+        self.reading_ranges.get(index).map_or(&[], |range| &self.readings[range.clone()])
     }
 }
 
@@ -277,16 +277,18 @@ impl AppliedBatch {
     pub fn slice(&self, checks: Range<usize>) -> Self {
         let all = &self.outcomes;
         let position = self.position + checks.start as u32;
-        let first_reading =
-            checks.start.checked_sub(1).map_or(0, |before| all.reading_ends[before]);
-        let reading_ends = &all.reading_ends[checks.clone()];
-        let readings = first_reading..reading_ends.last().copied().unwrap_or(first_reading);
+        let ranges = &all.reading_ranges[checks.clone()];
+        let first = ranges.first().map_or(0, |range| range.start);
+        let readings = first..ranges.last().map_or(first, |range| range.end);
 
         let outcomes = Outcomes {
             now: all.now,
             list: all.list[checks].to_vec(),
             readings: all.readings[readings].to_vec(),
-            reading_ends: reading_ends.iter().map(|end| end - first_reading).collect(),
+            reading_ranges: ranges
+                .iter()
+                .map(|range| range.start - first..range.end - first)
+                .collect(),
             ..Outcomes::default()
         };
         Self { outcomes, index: self.index, position }

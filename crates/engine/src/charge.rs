@@ -91,6 +91,7 @@ pub enum Effect {
 /// | `Retroactive` | `remaining >= 1` | by the check, even if denied | this counter |
 /// | `SplitRetroactive` | any link has `remaining >= 1` | the same | the last link that allows it |
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[repr(u8)]
 pub enum ChargeOn {
     /// Charged if the request is allowed and, for a shadow limit, would have been allowed by it.
     #[default]

@@ -14,6 +14,7 @@ use super::time::{Nanos, Now};
 /// Variable-length operands are stored in the command batch, in command order. A `charges` or
 /// `bytes` field says how many belong to this command. An `id` is the request's idempotency key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
 pub enum Command {
     /// Applies all of its charges or none.
     Check {
@@ -130,6 +131,7 @@ impl Command {
 
 /// The result of applying a [`Command`]. The readings of its counters are stored separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
 pub enum Outcome {
     Decided(Decision),
     /// An idempotent replay, so nothing was charged again. A replayed check is allowed, with

@@ -4,7 +4,7 @@ use core::fmt;
 
 use super::charge::{Charge, Effect, LimitId};
 use super::delay::MaxDelay;
-use super::kinds::{Fill, FractionLeft, NextUnit, USED_MAX};
+use super::kinds::{Fill, FractionLeft, NextUnit, Numbers, USED_MAX};
 use super::permit::Permit;
 use super::quota::Quota;
 use super::time::{Nanos, Now};
@@ -79,6 +79,11 @@ pub struct Reading {
 }
 
 impl Reading {
+    #[inline(always)]
+    pub fn numbers(&self) -> Numbers {
+        self.quota.numbers(&self.fill)
+    }
+
     /// Returns the limit that response headers show.
     #[inline]
     pub fn limit(&self) -> u64 {
@@ -275,6 +280,7 @@ fn first_most_severe(readings: &[Reading]) -> Option<usize> {
     most_severe.map(|(index, _)| index)
 }
 
+#[inline(never)]
 fn first_with_min_remaining(readings: &[Reading]) -> Option<usize> {
     let mut smallest: Option<(usize, FractionLeft)> = None;
     for (index, reading) in readings.iter().enumerate() {

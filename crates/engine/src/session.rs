@@ -211,7 +211,7 @@ impl Sessions {
     }
 
     /// Locks the data of one request.
-    #[inline]
+    #[inline(always)]
     pub fn lock(&self, id: RequestId) -> LockedRequest<'_> {
         match id {
             RequestId::Numbered { session, sequence } => LockedRequest::numbered(

@@ -140,7 +140,7 @@ fn assert_valid_reply(handle: &Handle, rendered: &RenderedReply) {
         assert!(read.err().is_none_or(is_huge), "a body that is not JSON: {body}");
     }
 
-    for value in rendered.headers().flatten().chain(rendered.content_type()) {
+    for value in rendered.headers().map(|(_, value)| value).chain(rendered.content_type()) {
         let is_plain = !value.bytes().any(|byte| byte.is_ascii_control());
         assert!(is_plain, "a header with control characters: {value:?}");
     }
@@ -315,17 +315,6 @@ impl<'a> World<'a> {
             let values: Vec<_> = handle.slots().iter().map(|slot| value(&slot.name)).collect();
             let part = resolve(handle, &Request { values: &values, costs: &[] }, &context, scratch);
             assert_eq!(whole, part, "class `{class}` asks otherwise: {text}\n{values:?}");
-            if let (Some(single), Some((None, charges))) = (handle.single_limit(), &part)
-                && let Some(Some(value)) = values.get(usize::from(single.slot))
-                && context.overrides.is_none()
-                && value.len() <= 1024
-            {
-                let key = format!("{:?}", single.key(value));
-                assert!(
-                    charges.len() == 1 && charges[0].1.contains(&key),
-                    "{key} {charges:?} {text}"
-                );
-            }
         }
     }
 

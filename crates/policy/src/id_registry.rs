@@ -22,6 +22,7 @@ use super::maxima::{
     HANDLE_NUMBERS_MAX, HANDLES_MAX, LIMITS_MAX, METRIC_APIS_MAX, RULE_METRIC_IDS_MAX,
 };
 use super::runtime::handle::Handle;
+use super::runtime::limit::plan::LimitsId;
 use super::runtime::rules::Rule;
 
 /// Once the registry has more handles than this, unused ones are forgotten.
@@ -216,13 +217,7 @@ impl IdRegistry {
                     share.limit = limit.id;
                 }
             }
-
-            handle.prepared.renumber(&handle.limits);
-            if let Some(single) = &mut handle.single_limit
-                && let Some(limit) = handle.limits.get(usize::from(single.limit_index))
-            {
-                single.limit = limit.id;
-            }
+            handle.limits.id = LimitsId::unique();
         }
         policy.index_handles();
 
@@ -483,7 +478,7 @@ mod tests {
             [("a.x.".into(), 4), ("m.a.".into(), 5), ("m.l.".into(), 1), ("m.n.day".into(), 3)]
         );
         let class = second.find_handle("m", Some("c")).unwrap();
-        assert_eq!((class.number(), class.single_limit().unwrap().limit), (before, LimitId(1)));
+        assert_eq!((class.number(), class.limits[0].id), (before, LimitId(1)));
         assert_eq!(
             (class.api_number(), second.find_handle("a", None).unwrap().api_number()),
             (0, 1)

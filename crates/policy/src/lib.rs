@@ -112,7 +112,6 @@ pub use runtime::handle::envoy::EnvoySettings;
 pub use runtime::handle::limits::Limits;
 pub use runtime::handle::meters::Meters;
 pub use runtime::handle::routing::Routing;
-pub use runtime::handle::single_limit::SingleLimit;
 pub use runtime::handle::slots::{AttributeSlot, Requirement, SlotUse, Slots};
 pub use runtime::handle::{Handle, UnavailableReply};
 pub use runtime::inspect::coverage::{
@@ -134,7 +133,7 @@ pub use runtime::limit::pricing::Pricing;
 pub use runtime::limit::scratch::Scratch;
 pub use runtime::limit::{Alerts, ChainRole, Charging, Limit, Retention, UnusableValue};
 pub use runtime::matching::rules::{Rule, Rules};
-pub use runtime::render::{RenderedReply, Requester};
+pub use runtime::render::{ContentType, RenderedReply, ReplyWriter, Requester};
 pub use runtime::resolving::facts::AccountAndTier;
 pub use runtime::resolving::resolve::{Price, ResolvedReport, SkippedLimit, follow_up_amounts};
 pub use runtime::templates::structured::window_secs;

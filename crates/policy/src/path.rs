@@ -8,6 +8,7 @@
 pub(crate) const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
 
 /// Converts a standard method to upper case, and treats `HEAD` as `GET`.
+#[inline(always)]
 pub(crate) fn normalize_method(method: &[u8]) -> &[u8] {
     let known = if method.iter().any(u8::is_ascii_lowercase) {
         METHODS.iter().find(|known| known.as_bytes().eq_ignore_ascii_case(method))
@@ -21,11 +22,12 @@ pub(crate) fn normalize_method(method: &[u8]) -> &[u8] {
 }
 
 /// Returns the canonical path of a request target. Uses `scratch` only if the path changes.
+#[inline(always)]
 pub(crate) fn normalize<'a>(target: &'a [u8], scratch: &'a mut Vec<u8>) -> &'a [u8] {
-    if let Some(path) = path_if_normalized(target) {
-        return path;
-    }
+    path_if_normalized(target).unwrap_or_else(|| write_normalized(target, scratch))
+}
 
+fn write_normalized<'a>(target: &[u8], scratch: &'a mut Vec<u8>) -> &'a [u8] {
     scratch.clear();
     let target = strip_host(target);
     let end = target.iter().position(|byte| b"?#".contains(byte)).unwrap_or(target.len());
@@ -66,39 +68,36 @@ fn is_unescaped(byte: u8) -> bool {
 fn path_if_normalized(target: &[u8]) -> Option<&[u8]> {
     let [b'/', ..] = target else { return None };
 
-    // The start of the current segment.
-    let mut start = 1;
     let mut at = 1;
     loop {
-        let byte = target.get(at).copied();
-        match byte {
-            Some(byte) if is_unescaped(byte) => at += 1,
-            Some(b'%') => {
-                let digits = target.get(at + 1..at + 3)?;
-                let needs_escape = decode_hex_byte(digits).is_some_and(|byte| !is_unescaped(byte));
-                if !needs_escape || digits.iter().any(u8::is_ascii_lowercase) {
-                    return None;
-                }
-                at += 3;
-            }
-            None | Some(b'/' | b'?' | b'#') => {
-                let is_last = byte != Some(b'/');
-                match &target[start..at] {
-                    // The root path, `/`.
-                    b"" if at == 1 && is_last => {}
-                    b"" | b"." | b".." => return None,
-                    _ => {}
-                }
-
-                if is_last {
-                    return Some(&target[..at]);
-                }
+        let start = at;
+        loop {
+            while target.get(at).is_some_and(|byte| is_unescaped(*byte)) {
                 at += 1;
-                start = at;
             }
-            Some(_) => return None,
+            match target.get(at) {
+                None | Some(b'/' | b'?' | b'#') => break,
+                Some(b'%') if is_canonical_escape(target.get(at + 1..at + 3)?) => at += 3,
+                Some(_) => return None,
+            }
         }
+
+        let is_last = target.get(at) != Some(&b'/');
+        // Of the empty segments, only that of the root path is canonical.
+        if matches!(target.get(start..at)?, b"" | b"." | b"..") && !(at == 1 && is_last) {
+            return None;
+        }
+        if is_last {
+            return target.get(..at);
+        }
+        at += 1;
     }
+}
+
+#[inline(never)]
+fn is_canonical_escape(digits: &[u8]) -> bool {
+    decode_hex_byte(digits).is_some_and(|byte| !is_unescaped(byte))
+        && !digits.iter().any(u8::is_ascii_lowercase)
 }
 
 fn decode_hex_byte(digits: &[u8]) -> Option<u8> {

@@ -111,7 +111,6 @@ pub use check::InlineSpaces;
 pub use check::auth_throttle::{TokenValidity, client_key};
 pub use check::decide::Decider;
 pub use check::denial_shortcut::RecentDenials;
-pub use check::direct::{DirectCheck, DirectChecks, DirectOutcome, DirectRequest};
 pub use check::early_replies::UnconfirmedReplies;
 pub use check::error::CheckError;
 pub use check::idempotency::{BadChargeTime, REQUEST_ID_BYTES_MAX, RawIdempotencyKey};
@@ -119,8 +118,8 @@ pub use check::pipeline::RequestPipeline;
 pub use check::redis_requests::StoreRequest;
 pub use check::relay::run_wake_relay;
 pub use check::request::{
-    Attempt, Intent, ItemMut, ItemOutcome, ItemView, LogPosition, PartOutcome, RequestRate,
-    Requests, ServiceView, WithRequest,
+    Attempt, Intent, Item, ItemOutcome, ItemView, LogPosition, PackedValues, PartOutcome,
+    RequestRate, Requests, ServiceView,
 };
 pub use check::request_batch::{RequestBatch, SharedDecider};
 pub use cluster::{

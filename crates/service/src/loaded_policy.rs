@@ -5,7 +5,7 @@ pub(crate) mod outcome_sample;
 use std::sync::Arc;
 
 use tollkeeper_engine::time::{Now, UtcTime};
-use tollkeeper_policy::{Context, Handle, Identities, OverrideIndex, Policy, Principals};
+use tollkeeper_policy::{Context, Identities, OverrideIndex, Policy, Principals};
 
 use outcome_sample::OutcomeSample;
 
@@ -27,9 +27,7 @@ pub struct LoadedPolicy {
     /// Empty until the policy is activated. Shared with the copies, like `policy`.
     pub(crate) outcome_sample: OutcomeSample,
     overrides: OverrideIndex,
-    /// Whether any limit of a handle has an override, indexed by `Handle::table_index`. Empty if
-    /// there are no overrides.
-    overridden: Vec<bool>,
+    has_overrides: bool,
 }
 
 impl LoadedPolicy {
@@ -43,25 +41,13 @@ impl LoadedPolicy {
             principals: Arc::default(),
             outcome_sample: OutcomeSample::default(),
             overrides: OverrideIndex::default(),
-            overridden: Vec::new(),
+            has_overrides: false,
         }
     }
 
     /// Replaces the overrides. `index` must have been compiled for this policy.
     pub(super) fn set_overrides(&mut self, index: OverrideIndex) {
-        let overrides = index.compiled();
-        self.overridden.clear();
-        if !overrides.is_empty() {
-            let handles = self.policy.handles();
-            let table_len =
-                handles.iter().map(|handle| Handle::table_index(handle.number()) + 1).max();
-            self.overridden.resize(table_len.unwrap_or_default(), false);
-            for handle in handles {
-                let touched = handle.limits().iter().any(|limit| overrides.has_override(limit.id))
-                    || overrides.has_allow(handle.api_number());
-                self.overridden[Handle::table_index(handle.number())] = touched;
-            }
-        }
+        self.has_overrides = !index.compiled().is_empty();
         self.overrides = index;
     }
 
@@ -74,7 +60,7 @@ impl LoadedPolicy {
             principals: Arc::clone(&self.principals),
             outcome_sample: self.outcome_sample.clone(),
             overrides: self.overrides.clone(),
-            overridden: self.overridden.clone(),
+            has_overrides: self.has_overrides,
         }
     }
 
@@ -82,18 +68,11 @@ impl LoadedPolicy {
         &self.overrides
     }
 
-    /// Whether any limit of the handle `number` has an override, so that its quota may depend on
-    /// the key.
-    #[inline]
-    pub fn is_overridden(&self, number: u32) -> bool {
-        self.overridden.get(Handle::table_index(number)).copied().unwrap_or(false)
-    }
-
     /// Whether there are any overrides. Overrides can expire, so resolving a request then needs the
     /// time.
     #[inline]
     pub fn has_overrides(&self) -> bool {
-        !self.overridden.is_empty()
+        self.has_overrides
     }
 
     /// Returns the context for resolving a request at `now`.

@@ -259,7 +259,7 @@ pub struct Report<'a> {
 impl<'a> Report<'a> {
     pub(super) fn decode(message: &Message<'a>) -> Result<Self, DecodeError> {
         let Check { handle, layout, id, costs, values, .. } =
-            Check::decode_any(message, Intent::Charge)?;
+            Check::decode(message, Intent::Charge)?;
         Ok(Self { handle, layout, id, reply: Reply::from_flags(message.flags), costs, values })
     }
 

@@ -1,7 +1,4 @@
 //! `CHECK` and `PEEK` requests on a prepared handle.
-//!
-//! Checks are the hot path, so the most common shape has a decoder of its own, `Check::plain`. All
-//! other checks, including invalid ones, go through `Check::decode_any`.
 
 use alloc::vec::Vec;
 
@@ -9,15 +6,12 @@ use crate::codec::{List, Sparse, Writer};
 use crate::error::{DecodeError, EncodeError};
 use crate::framing::Message;
 use crate::header::{Envelope, Flags, Op};
-use crate::limits::{COST_MAX, FRAME_BYTES_MAX, METERS_MAX, VALUE_BYTES_MAX};
+use crate::limits::{COST_MAX, FRAME_BYTES_MAX, METERS_MAX};
 
 use super::fields::{
     Form, Intent, RequestId, body_reader, optional_field_flags, read_costs, read_deadline,
     read_values, write_presence, write_values,
 };
-
-/// The size of the handle, presence bitmap, layout and cost count that start the body.
-const FIXED_BYTES: usize = 4 + 4 + 8 + 1;
 
 /// A `CHECK` or `PEEK` request, which asks for a decision on a handle's limits.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -56,52 +50,8 @@ impl<'a> Check<'a> {
     /// # Errors
     ///
     /// Returns the error to send to the client.
-    #[inline]
-    pub fn decode(message: &Message<'a>, intent: Intent) -> Result<Self, DecodeError> {
-        match Self::plain(message, intent) {
-            Some(check) => Ok(check),
-            None => Self::decode_any(message, intent),
-        }
-    }
-
-    /// Decodes a check that has no costs, and no flags other than those of a [`Form`]. This is the
-    /// fast path.
-    ///
-    /// Returns `None` for any other check, valid or not. Use [`Check::decode`] in that case.
     #[inline(always)]
-    pub fn plain(message: &Message<'a>, intent: Intent) -> Option<Self> {
-        let form = Form::from_flags(message.flags);
-        if message.flags != form.to_flags() {
-            return None;
-        }
-
-        let (fixed, rest) = message.body.split_first_chunk::<FIXED_BYTES>()?;
-        let (handle, fixed) = fixed.split_first_chunk()?;
-        let (presence, fixed) = fixed.split_first_chunk()?;
-        let (layout, cost_count) = fixed.split_first_chunk()?;
-        if cost_count != [0] {
-            return None;
-        }
-
-        let presence = u32::from_le_bytes(*presence);
-        let values = Sparse::try_from_exact(u64::from(presence), rest, VALUE_BYTES_MAX)?;
-        Some(Self {
-            intent,
-            form,
-            tied: false,
-            no_forward: false,
-            handle: u32::from_le_bytes(*handle),
-            layout: u64::from_le_bytes(*layout),
-            id: None,
-            deadline_nanos: None,
-            costs: List::EMPTY,
-            values,
-        })
-    }
-
-    /// Decodes any message whose body has the format of a check.
-    #[inline(never)]
-    pub(crate) fn decode_any(message: &Message<'a>, intent: Intent) -> Result<Self, DecodeError> {
+    pub fn decode(message: &Message<'a>, intent: Intent) -> Result<Self, DecodeError> {
         let mut reader = body_reader(message)?;
         let flags = message.flags;
         let handle = reader.u32("handle")?;
@@ -133,6 +83,14 @@ impl<'a> Check<'a> {
             costs,
             values,
         })
+    }
+
+    /// Decodes a check that has no costs, and no flags other than those of a [`Form`].
+    ///
+    /// Returns `None` for any other check, valid or not. [`Check::decode`] accepts all checks.
+    pub fn plain(message: &Message<'a>, intent: Intent) -> Option<Self> {
+        let check = Self::decode(&Message { op: Op::CHECK, ..*message }, intent).ok()?;
+        (message.flags == check.form.to_flags() && check.costs.is_empty()).then_some(check)
     }
 
     /// Appends the request to `out`.

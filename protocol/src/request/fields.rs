@@ -15,7 +15,7 @@ pub const NO_LIMIT: u16 = 0xFFFF;
 
 /// Returns a reader over the body, after checking that the op allows all of the message's
 /// must-understand flags.
-#[inline]
+#[inline(always)]
 pub(super) fn body_reader<'a>(message: &Message<'a>) -> Result<Reader<'a>, DecodeError> {
     let allowed = message.op.flags_allowed();
     let needed = message.flags.0 & Flags::MUST_UNDERSTAND.0;
@@ -60,7 +60,7 @@ pub struct RequestId {
 }
 
 impl RequestId {
-    #[inline]
+    #[inline(always)]
     pub(super) fn read(reader: &mut Reader<'_>, flags: Flags) -> Result<Option<Self>, DecodeError> {
         if !flags.contains(Flags::REQUEST_ID) {
             return Ok(None);
@@ -167,7 +167,7 @@ pub(super) fn read_cost(reader: &mut Reader<'_>, field: &'static str) -> Result<
     Ok(cost)
 }
 
-#[inline]
+#[inline(always)]
 pub(super) fn read_values<'a>(
     reader: &mut Reader<'a>,
     presence: u32,

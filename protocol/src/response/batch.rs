@@ -77,10 +77,20 @@ impl<'b> BatchResponse<'b> {
     /// response does not fit.
     #[inline]
     pub fn answer(&mut self, request: Op, answer: &Answer<'_>) {
+        self.answer_with(request, answer, |out| answer.encode(request, Envelope::Item, out));
+    }
+
+    /// Like [`Self::answer`], but `encode` appends the whole response as an [item](Envelope::Item).
+    /// `answer` needs to have only the parts of the shortest form.
+    #[inline]
+    pub fn answer_with(
+        &mut self,
+        request: Op,
+        answer: &Answer<'_>,
+        encode: impl FnOnce(&mut Vec<u8>) -> Result<(), EncodeError>,
+    ) {
         let before = self.out.len();
-        if answer.encode(request, Envelope::Item, self.out).is_err()
-            || !self.has_capacity_for_remaining_items()
-        {
+        if encode(self.out).is_err() || !self.has_capacity_for_remaining_items() {
             self.out.truncate(before);
             // Space for the summary and the permit was reserved, so this cannot fail.
             let _ = answer.shortest().encode(request, Envelope::Item, self.out);

@@ -4,14 +4,14 @@
 use alloc::vec::Vec;
 
 use crate::codec::{Element, List, Reader, Sparse, Writer};
+use crate::decimal::write_decimal16;
 use crate::error::{DecodeError, EncodeError};
-use crate::header::{CALL_FIELD, Envelope, FLAGS_FIELD, Flags, LENGTH_FIELD, OP_FIELD, Op};
+use crate::header::{Envelope, Flags, Op};
 use crate::limits::{
-    ANSWER_BYTES_MAX, BODY_BYTES_MAX, CHECK_LIMITS_MAX, HEADER_BYTES, HEADER_VALUE_BYTES_MAX,
-    ITEM_HEADER_BYTES, TERSE_BYTES,
+    ANSWER_BYTES_MAX, BODY_BYTES_MAX, CHECK_LIMITS_MAX, HEADER_VALUE_BYTES_MAX, TERSE_BYTES,
 };
 use crate::permit::{Permit, PermitId};
-use crate::request::{Form, NO_LIMIT, index_or_none};
+use crate::request::{NO_LIMIT, index_or_none};
 use crate::status::{Code, Decision, Retry};
 
 use super::provenance::Provenance;
@@ -50,11 +50,12 @@ impl Terse {
         self.retry.delay_nanos(self.decision)
     }
 
+    #[inline(always)]
     fn to_flags(self) -> Flags {
         Flags::UNMATCHED.only_if(self.unmatched).union(Flags::FAILED_OPEN.only_if(self.failed_open))
     }
 
-    #[inline]
+    #[inline(always)]
     fn to_bytes(self) -> [u8; TERSE_BYTES] {
         let (retry_kind, retry_nanos) = self.retry.to_wire();
         let mut bytes = [0; TERSE_BYTES];
@@ -96,33 +97,9 @@ impl Terse {
     }
 
     /// Appends a response that consists of this summary alone. `request` is the op being answered.
-    ///
-    /// This is the fast path. It is deliberately not `#[inline]`: compiled in this crate, its
-    /// copies become plain stores even without link-time optimization.
     pub fn encode(&self, request: Op, envelope: Envelope, out: &mut Vec<u8>) {
-        let flags = self.to_flags();
-        let body = self.to_bytes();
-        match envelope {
-            Envelope::Call(call) => {
-                let mut frame = [0; HEADER_BYTES + TERSE_BYTES];
-                frame[LENGTH_FIELD]
-                    .copy_from_slice(&((HEADER_BYTES + TERSE_BYTES) as u32).to_le_bytes());
-                frame[OP_FIELD].copy_from_slice(&request.answer().0.to_le_bytes());
-                frame[FLAGS_FIELD].copy_from_slice(&flags.0.to_le_bytes());
-                frame[CALL_FIELD].copy_from_slice(&call.to_le_bytes());
-                frame[HEADER_BYTES..].copy_from_slice(&body);
-                out.extend_from_slice(&frame);
-            }
-            Envelope::Item => {
-                let mut item = [0; ITEM_HEADER_BYTES + TERSE_BYTES];
-                let length = (ITEM_HEADER_BYTES + TERSE_BYTES) as u32;
-                item[LENGTH_FIELD].copy_from_slice(&length.to_le_bytes());
-                item[OP_FIELD].copy_from_slice(&request.answer().0.to_le_bytes());
-                item[FLAGS_FIELD].copy_from_slice(&flags.0.to_le_bytes());
-                item[ITEM_HEADER_BYTES..].copy_from_slice(&body);
-                out.extend_from_slice(&item);
-            }
-        }
+        // A summary has a fixed size, so it exceeds no maximum.
+        let _ = AnswerWriter::begin(self, request, envelope, out).finish();
     }
 }
 
@@ -176,6 +153,7 @@ impl<'a> Element<'a> for LimitNumbers {
         Ok(Self { index, verdict, shadow, retry, limit, remaining, next_nanos, full_nanos })
     }
 
+    #[inline(always)]
     fn write(&self, writer: &mut Writer<'_>) {
         let (retry_kind, retry_nanos) = self.retry.to_wire();
         let [index_low, index_high] = self.index.to_le_bytes();
@@ -219,15 +197,6 @@ impl<'a> Numbers<'a> {
         }
         Ok(Self { wall_nanos, limits: reader.list(count)? })
     }
-
-    #[inline]
-    fn write(&self, writer: &mut Writer<'_>) {
-        writer.u64(self.wall_nanos);
-        let count = self.limits.len();
-        writer.check("count of limits", count as u64, CHECK_LIMITS_MAX as u64);
-        writer.u16(count as u16);
-        self.limits.write(writer);
-    }
 }
 
 /// The HTTP status, headers and body that the policy specifies for a decision.
@@ -266,23 +235,6 @@ impl<'a> Rendered<'a> {
             Some(reader.take(length as usize, "body")?)
         };
         Ok(Self { status, headers, content_type, body })
-    }
-
-    #[inline]
-    fn write(&self, writer: &mut Writer<'_>) {
-        writer.u16(self.status);
-        writer.u64(self.headers.presence());
-        self.headers.write(writer, "header value", HEADER_VALUE_BYTES_MAX);
-        let content_type = self.content_type.as_bytes();
-        writer.bytes16("content type", content_type, HEADER_VALUE_BYTES_MAX);
-
-        match self.body.filter(|body| body.len() <= BODY_BYTES_MAX) {
-            Some(body) => {
-                writer.u32(body.len() as u32);
-                writer.raw(body);
-            }
-            None => writer.u32(NO_BODY),
-        }
     }
 }
 
@@ -342,60 +294,167 @@ impl<'a> Answer<'a> {
     /// # Errors
     ///
     /// Fails if a field exceeds its maximum. `out` is then unchanged.
-    #[inline]
     pub fn encode(
         &self,
         request: Op,
         envelope: Envelope,
         out: &mut Vec<u8>,
     ) -> Result<(), EncodeError> {
-        let has_blocks = self.numbers.is_some()
-            || self.rendered.is_some()
-            || self.permit.is_some()
-            || self.receipt.is_some();
-        if !has_blocks && !self.body_omitted {
-            self.terse.encode(request, envelope, out);
-            return Ok(());
+        let mut writer = AnswerWriter::begin(&self.terse, request, envelope, out);
+        if let Some(Numbers { wall_nanos, limits }) = self.numbers {
+            writer.begin_numbers(wall_nanos);
+            limits.iter().for_each(|limit| writer.limit(&limit));
+            writer.end_numbers();
         }
-        self.encode_blocks(request, envelope, out)
-    }
-
-    fn encode_blocks(
-        &self,
-        request: Op,
-        envelope: Envelope,
-        out: &mut Vec<u8>,
-    ) -> Result<(), EncodeError> {
-        let form =
-            Form { numbers: self.numbers.is_some(), rendered: self.rendered.is_some() }.to_flags();
-        let body = self.rendered.and_then(|rendered| rendered.body);
-        let too_long = body.is_some_and(|body| body.len() > BODY_BYTES_MAX);
-        let omitted = Flags::BODY_OMITTED.only_if(self.body_omitted || too_long);
-        let permit = Flags::PERMIT.only_if(self.permit.is_some());
-        let receipt = Flags::RESERVATION.only_if(self.receipt.is_some());
-        let flags = self.terse.to_flags().union(form).union(omitted).union(permit).union(receipt);
-
-        let mut writer = Writer::begin(out, envelope, request.answer(), flags);
-        writer.raw(&self.terse.to_bytes());
-        if let Some(numbers) = &self.numbers {
-            numbers.write(&mut writer);
-        }
-        if let Some(rendered) = &self.rendered {
-            rendered.write(&mut writer);
+        if let Some(Rendered { status, headers, content_type, body }) = self.rendered {
+            writer.begin_rendered(status);
+            headers.write(&mut writer.writer, "header value", HEADER_VALUE_BYTES_MAX);
+            writer.presence = headers.presence();
+            writer.end_rendered(content_type, body);
         }
         if let Some(permit) = &self.permit {
-            writer.raw(&permit.id.0);
-            writer.u64(permit.expires_nanos);
+            writer.permit(permit);
         }
         if let Some(receipt) = &self.receipt {
-            receipt.write(&mut writer);
+            writer.receipt(receipt);
         }
-        writer.finish(ANSWER_BYTES_MAX)
+        writer.flags = writer.flags.union(Flags::BODY_OMITTED.only_if(self.body_omitted));
+        writer.finish()
     }
 
     /// Returns this response without the numbers and the rendered block. The permit and receipt are
     /// kept, because the caller needs them to return the units.
     pub fn shortest(&self) -> Self {
         Self { permit: self.permit, receipt: self.receipt, ..self.terse.into() }
+    }
+}
+
+/// An encoder that appends an [`Answer`] block by block, for a server that computes each value as it
+/// writes the value.
+///
+/// Every block is optional. The order is numbers, the rendered response, the permit and the receipt.
+#[derive(Debug)]
+pub struct AnswerWriter<'b> {
+    writer: Writer<'b>,
+    /// The flags of the blocks that have been written.
+    flags: Flags,
+    /// The position of the open block's count of limits, or of its presence bitmap.
+    pending_field: usize,
+    limit_count: usize,
+    presence: u64,
+}
+
+impl<'b> AnswerWriter<'b> {
+    /// Starts a response at the end of `out`. `request` is the op being answered.
+    #[inline(always)]
+    pub fn begin(terse: &Terse, request: Op, envelope: Envelope, out: &'b mut Vec<u8>) -> Self {
+        let mut writer = Writer::begin(out, envelope, request.answer(), terse.to_flags());
+        writer.raw(&terse.to_bytes());
+        Self { writer, flags: Flags::default(), pending_field: 0, limit_count: 0, presence: 0 }
+    }
+
+    /// Starts the block of [`Numbers`]. Add each [limit](Self::limit), and then call
+    /// [`Self::end_numbers`].
+    #[inline(always)]
+    pub fn begin_numbers(&mut self, wall_nanos: u64) {
+        self.flags = self.flags.union(Flags::NUMBERS);
+        let mut head = [0; size_of::<u64>() + size_of::<u16>()];
+        head[..size_of::<u64>()].copy_from_slice(&wall_nanos.to_le_bytes());
+        self.pending_field = self.writer.position() + size_of::<u64>();
+        self.writer.raw(&head);
+    }
+
+    /// Adds a limit to the block of numbers.
+    #[inline(always)]
+    pub fn limit(&mut self, limit: &LimitNumbers) {
+        self.limit_count += 1;
+        limit.write(&mut self.writer);
+    }
+
+    /// Completes the block of numbers.
+    #[inline(always)]
+    pub fn end_numbers(&mut self) {
+        self.writer.check("count of limits", self.limit_count as u64, CHECK_LIMITS_MAX as u64);
+        self.writer.patch(self.pending_field, (self.limit_count as u16).to_le_bytes());
+    }
+
+    /// Starts the [`Rendered`] block. Add each [header](Self::header), and then call
+    /// [`Self::end_rendered`].
+    #[inline(always)]
+    pub fn begin_rendered(&mut self, status: u16) {
+        self.flags = self.flags.union(Flags::RENDERED);
+        let mut head = [0; size_of::<u16>() + size_of::<u64>()];
+        head[..size_of::<u16>()].copy_from_slice(&status.to_le_bytes());
+        self.pending_field = self.writer.position() + size_of::<u16>();
+        self.writer.raw(&head);
+    }
+
+    /// Adds the value of the header at `index`. Indexes must ascend.
+    #[inline(always)]
+    pub fn header(&mut self, index: usize, value: &[u8]) {
+        if self.writer.check("slot", index as u64, u64::from(u64::BITS) - 1) {
+            self.presence |= 1 << index;
+            self.writer.bytes16("header value", value, HEADER_VALUE_BYTES_MAX);
+        }
+    }
+
+    /// Like [`Self::header`], with `value` in decimal.
+    #[inline(always)]
+    pub fn integer_header(&mut self, index: usize, value: u64) {
+        if self.writer.check("slot", index as u64, u64::from(u64::BITS) - 1) {
+            self.presence |= 1 << index;
+            write_decimal16(&mut self.writer, value);
+        }
+    }
+
+    /// Completes the rendered block. A body longer than [`BODY_BYTES_MAX`] is omitted, and
+    /// [`Flags::BODY_OMITTED`] is set.
+    #[inline(always)]
+    pub fn end_rendered(&mut self, content_type: &str, body: Option<&[u8]>) {
+        let writer = &mut self.writer;
+        writer.patch(self.pending_field, self.presence.to_le_bytes());
+        if content_type.is_empty() {
+            writer.u16(0);
+        } else {
+            writer.bytes16("content type", content_type.as_bytes(), HEADER_VALUE_BYTES_MAX);
+        }
+        match body {
+            Some(body) if body.len() <= BODY_BYTES_MAX => {
+                writer.u32(body.len() as u32);
+                writer.raw(body);
+            }
+            _ => {
+                writer.u32(NO_BODY);
+                self.flags = self.flags.union(Flags::BODY_OMITTED.only_if(body.is_some()));
+            }
+        }
+    }
+
+    /// Adds the permit.
+    #[inline(always)]
+    pub fn permit(&mut self, permit: &Permit) {
+        self.flags = self.flags.union(Flags::PERMIT);
+        self.writer.raw(&permit.id.0);
+        self.writer.u64(permit.expires_nanos);
+    }
+
+    /// Adds the receipt of a reservation.
+    #[inline(always)]
+    pub fn receipt(&mut self, receipt: &Receipt<'_>) {
+        self.flags = self.flags.union(Flags::RESERVATION);
+        receipt.write(&mut self.writer);
+    }
+
+    /// Completes the response.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a field exceeded its maximum. The buffer is then restored to its original length.
+    #[inline(always)]
+    pub fn finish(mut self) -> Result<(), EncodeError> {
+        if self.flags != Flags::default() {
+            self.writer.add_flags(self.flags);
+        }
+        self.writer.finish(ANSWER_BYTES_MAX)
     }
 }

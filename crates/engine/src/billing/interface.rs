@@ -119,17 +119,13 @@ impl Billing {
         &self,
         charges: &[Charge],
         readings: &[Reading],
-        decision: &Decision,
+        verdict: Verdict,
+        now: &Now,
         growth_budget: &GrowthBudget,
     ) {
         if self.totals.is_in_use() {
-            self.totals.post_check(charges, readings, decision, growth_budget);
+            self.totals.post_check(charges, readings, verdict, *now, growth_budget);
         }
-    }
-
-    #[inline(always)]
-    pub(crate) fn try_add_to_last_total(&self, key: Key, units: u64, now: u32, mask: u16) -> bool {
-        self.totals.try_add_to_last_total(key, units, now, mask)
     }
 
     /// Decides and books a check that has payments.
@@ -147,7 +143,13 @@ impl Billing {
         // Read the clock under the lock, so that no previous holder of the lock saw a later time.
         let checked = payments.decide(charges, AllocationPurpose::Check, clock.refresh(), readings);
         if let Ok(decision) = &checked {
-            self.totals.post_check(charges, readings, decision, growth_budget);
+            self.totals.post_check(
+                charges,
+                readings,
+                decision.verdict,
+                decision.now,
+                growth_budget,
+            );
         }
         checked
     }

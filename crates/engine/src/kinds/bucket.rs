@@ -18,7 +18,7 @@
 
 use crate::time::{Nanos, Now, Timestamp};
 
-use super::{Cell, Fill, Generation, NarrowCharge, VALUE_BITS, WINDOW_MIN};
+use super::{Cell, Fill, Generation, NarrowCharge, NextUnit, VALUE_BITS, WINDOW_MIN};
 
 /// Ticks per nanosecond in the narrow form. The same for all rates, so that the sweeper can
 /// recognize a full bucket without its quota.
@@ -229,7 +229,13 @@ impl Bucket {
         cost <= self.burst && backlog <= self.ticks(self.burst - cost)
     }
 
+    #[inline(always)]
     pub(super) fn remaining(&self, backlog: u128) -> u64 {
+        if let Ok(backlog) = u64::try_from(backlog)
+            && self.is_narrow()
+        {
+            return self.narrow_span.saturating_sub(backlog) / self.emission;
+        }
         let free = self.ticks(self.burst).saturating_sub(backlog);
         // The quotient is at most `burst`, so the cast cannot truncate.
         match u64::try_from(free) {
@@ -269,21 +275,28 @@ impl Bucket {
         self.refilled(self.ticks(units), age)
     }
 
+    #[inline(always)]
     pub(crate) fn fits_after(&self, backlog: u128, cost: u64) -> Nanos {
         let allowed = self.ticks(self.burst.saturating_sub(cost));
         self.nanos_ceil(backlog.saturating_sub(allowed))
     }
 
-    /// Returns `None` if the bucket is full.
-    pub(super) fn next_unit_after(&self, backlog: u128) -> Option<Nanos> {
-        let remaining = self.remaining(backlog);
-        (remaining < self.burst).then(|| self.fits_after(backlog, remaining + 1))
+    /// `remaining` must be the result of [`Self::remaining`].
+    #[inline(always)]
+    pub(super) fn next_unit_after(&self, backlog: u128, remaining: u64) -> NextUnit {
+        if remaining < self.burst {
+            NextUnit::After(self.fits_after(backlog, remaining + 1))
+        } else {
+            NextUnit::All
+        }
     }
 
+    #[inline(always)]
     pub(super) fn refilled_after(&self, backlog: u128) -> Nanos {
         self.nanos_ceil(backlog)
     }
 
+    #[inline(always)]
     fn nanos_ceil(&self, ticks: u128) -> Nanos {
         let nanos = match u64::try_from(ticks) {
             Ok(ticks) => ticks.div_ceil(self.ticks_per_ns),

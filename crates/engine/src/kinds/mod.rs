@@ -44,7 +44,7 @@ pub use fixed::Fixed;
 pub(crate) use generation::Generation;
 pub use level::Level;
 pub(crate) use remaining::FractionLeft;
-pub use remaining::NextUnit;
+pub use remaining::{NextUnit, Numbers};
 pub use sliding::{PackedRing, Ring, SUB_WINDOWS, Sliding};
 
 use quota::Quota;
@@ -77,6 +77,7 @@ pub type Cell = [u64; 4];
 
 /// A counter's usage at one instant. Durations are relative to that instant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
 pub enum Fill {
     Bucket {
         /// The time until the bucket is full, in the bucket's ticks.

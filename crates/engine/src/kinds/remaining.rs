@@ -17,6 +17,15 @@ pub enum NextUnit {
     Unknown,
 }
 
+/// All the numbers that a response reports for a counter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Numbers {
+    pub limit: u64,
+    pub remaining: u64,
+    pub next_unit: NextUnit,
+    pub refilled_after: Option<Nanos>,
+}
+
 /// The fraction `remaining / limit`.
 #[derive(Clone, Copy)]
 pub(crate) struct FractionLeft {
@@ -34,6 +43,37 @@ impl FractionLeft {
 }
 
 impl Quota {
+    /// Returns all numbers of a counter. A caller that needs only some pays only for those.
+    #[inline(always)]
+    pub fn numbers(&self, fill: &Fill) -> Numbers {
+        if let (Self::Bucket(bucket), Fill::Bucket { backlog }) = (self, fill) {
+            let remaining = bucket.remaining(*backlog);
+            let next_unit = bucket.next_unit_after(*backlog, remaining);
+            let refilled_after = Some(bucket.refilled_after(*backlog));
+            return Numbers { limit: bucket.burst(), remaining, next_unit, refilled_after };
+        }
+
+        let limit = self.limit();
+        let used = fill.used().unwrap_or(0);
+        let remaining = if limit == UNLIMITED { UNLIMITED } else { limit.saturating_sub(used) };
+        let (next_unit, refilled_after) = match *fill {
+            Fill::Window { ends_after, .. } => (NextUnit::After(ends_after), Some(ends_after)),
+            Fill::Sliding { next_unit_after, refilled_after, .. } => {
+                (NextUnit::After(next_unit_after), Some(refilled_after))
+            }
+            Fill::Permits { expires_after, .. } => {
+                (expires_after.map_or(NextUnit::Unknown, NextUnit::After), None)
+            }
+            Fill::Level { .. } | Fill::Stateless | Fill::Blocked { .. } => {
+                let next_unit = if limit == UNLIMITED { NextUnit::All } else { NextUnit::Unknown };
+                return Numbers { limit, remaining, next_unit, refilled_after: None };
+            }
+            Fill::Bucket { .. } => unreachable!("{MISMATCH}"),
+        };
+        let next_unit = if limit == UNLIMITED || used == 0 { NextUnit::All } else { next_unit };
+        Numbers { limit, remaining, next_unit, refilled_after }
+    }
+
     /// Returns the units that can still be charged, or [`UNLIMITED`].
     #[inline]
     pub fn remaining(&self, fill: Fill) -> u64 {
@@ -85,20 +125,7 @@ impl Quota {
 
     #[inline]
     pub fn next_unit(&self, fill: Fill) -> NextUnit {
-        match (self, fill) {
-            (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
-                bucket.next_unit_after(backlog).map_or(NextUnit::All, NextUnit::After)
-            }
-            _ if self.limit() == UNLIMITED => NextUnit::All,
-            (_, Fill::Window { used: 0, .. } | Fill::Sliding { used: 0, .. }) => NextUnit::All,
-            (_, Fill::Window { ends_after, .. }) => NextUnit::After(ends_after),
-            (_, Fill::Sliding { next_unit_after, .. }) => NextUnit::After(next_unit_after),
-            (_, Fill::Permits { used: 0, .. }) => NextUnit::All,
-            (_, Fill::Permits { expires_after, .. }) => {
-                expires_after.map_or(NextUnit::Unknown, NextUnit::After)
-            }
-            _ => NextUnit::Unknown,
-        }
+        self.numbers(&fill).next_unit
     }
 
     /// Returns the time until the whole quota is available again, or `None` for kinds that do not

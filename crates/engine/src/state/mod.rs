@@ -39,7 +39,7 @@ use super::billing::totals_store::Totals;
 use super::billing::{Billing, BillingCommand};
 use super::charge::{Charge, LimitId};
 use super::command::{Command, Outcome};
-use super::decision::{Decision, Refusal, Verdict};
+use super::decision::{Decision, Refusal, Verdict, binding_index};
 use super::growth_budget::GrowthBudget;
 use super::key::{Key, Seed};
 use super::metered::{MemorySize, Metered, lock};
@@ -196,7 +196,21 @@ impl State {
         clock: &mut DecisionClock<F>,
         details: &mut CommandDetails,
     ) -> Outcome {
-        self.apply_next(&command, operands, &mut None, pinned, clock, details)
+        match command {
+            Command::Check { id, .. }
+                if !self.share_holders.affects(&command, operands.charges) =>
+            {
+                details.receipt = None;
+                match id {
+                    None => self.check(operands.charges, pinned, clock, details),
+                    Some(id) => {
+                        let request = &mut self.sessions.lock(id);
+                        self.check_idempotent(operands.charges, request, pinned, clock, details)
+                    }
+                }
+            }
+            _ => self.apply_next(&command, operands, &mut None, pinned, clock, details),
+        }
     }
 
     /// Like [`State::apply`], but a check leaves the lock for its request id in `previous`. The
@@ -263,20 +277,38 @@ impl State {
         clock: &mut DecisionClock<F>,
         details: &mut CommandDetails,
     ) -> Outcome {
+        let CommandDetails { readings, growth_budget, is_unread, .. } = details;
+        if !has_payment(charges)
+            && let Some(verdict) = pinned.try_check(charges, clock.as_now(), readings)
+        {
+            self.billing.record_check(charges, readings, verdict, clock.as_now(), growth_budget);
+            let binding = if *is_unread { None } else { binding_index(verdict, readings) };
+            return Outcome::Decided(Decision::plain(verdict, binding, clock.now()));
+        }
+        self.check_slow(charges, pinned, clock, details)
+    }
+
+    /// Decides and books a check that has payments, or that may have to wait for a lock.
+    #[inline(never)]
+    fn check_slow<F: FnMut() -> Now>(
+        &self,
+        charges: &[Charge],
+        pinned: &Pinned<'_>,
+        clock: &mut DecisionClock<F>,
+        details: &mut CommandDetails,
+    ) -> Outcome {
         let CommandDetails { readings, growth_budget, .. } = details;
-        if has_payment(charges) {
-            readings.clear();
-            let checked =
-                self.billing.check_payments(charges, pinned, clock, readings, growth_budget);
-            return checked.map_or_else(Outcome::Refused, Outcome::Decided);
-        }
-        match pinned.check(charges, clock, readings) {
-            Ok(decision) => {
-                self.billing.record_check(charges, readings, &decision, growth_budget);
-                Outcome::Decided(decision)
-            }
-            Err(refusal) => Outcome::Refused(refusal),
-        }
+        readings.clear();
+        let checked = if has_payment(charges) {
+            self.billing.check_payments(charges, pinned, clock, readings, growth_budget)
+        } else {
+            pinned.check_slow(charges, clock, readings).inspect(
+                |Decision { verdict, now, .. }| {
+                    self.billing.record_check(charges, readings, *verdict, now, growth_budget)
+                },
+            )
+        };
+        checked.map_or_else(Outcome::Refused, Outcome::Decided)
     }
 
     /// Applies a command that is not a check. It is not inlined, to keep the loop over checks
@@ -427,6 +459,7 @@ impl State {
             outcomes.now = now;
             outcomes.reserve(batch);
         }
+        details.is_unread = outcomes.is_none();
         details.waits = BatchWaits::default();
         details.growth_budget = decode_growth_budget(refused);
 
@@ -460,6 +493,7 @@ impl State {
                 outcomes.push_applied(outcome, details);
             }
         }
+        details.is_unread = false;
     }
 
     /// Returns the number of counters, Redis keys, balances and reservations that [`State::hash`]
@@ -626,13 +660,6 @@ impl State {
     /// Applies a billing command. All replicas must call this at the same log entry.
     pub fn apply_billing(&self, command: BillingCommand<'_>) {
         self.billing.apply(command);
-    }
-
-    /// Adds the units of a check that has bypassed the state to the customer's last total. Returns
-    /// false, and adds nothing, unless that total is current and its name matches `name_mask`.
-    #[inline(always)]
-    pub fn try_add_to_last_total(&self, key: Key, units: u64, now: u32, name_mask: u16) -> bool {
-        self.billing.try_add_to_last_total(key, units, now, name_mask)
     }
 
     /// Returns the units of the chain limit `link` that open holds make unavailable to a new

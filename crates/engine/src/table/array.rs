@@ -169,7 +169,7 @@ impl<'a> Home<'a> {
 }
 
 /// Returns `None` if the probe must continue past `slot`.
-#[inline]
+#[inline(always)]
 fn probe_slot(slot: &Slot, id: SlotId) -> Option<ProbeResult<'_>> {
     let meta = slot.meta();
     if meta == Meta::VACANT {

@@ -152,7 +152,7 @@ impl Pinned<'_> {
         } else {
             // A denial needs no CAS, but another thread may have converted the bucket since the
             // word was read.
-            charge.on == ChargeOn::Allow && slot.word() == Word::live(from)
+            matches!(charge.on, ChargeOn::Allow) && slot.word() == Word::live(from)
         };
         is_decided.then(|| Reading { fits, max_delay: MaxDelay::NONE, ..reading(charge, fill) })
     }
@@ -185,7 +185,7 @@ impl Pinned<'_> {
         let (slot, from) = self.existing_narrow(shard, charge)?;
         let NarrowCharge { value, fill, fits } =
             charge.quota.charge_narrow(from.value(), charge.cost, now)?;
-        if !fits && charge.on == ChargeOn::Always {
+        if !fits && matches!(charge.on, ChargeOn::Always) {
             return None;
         }
 
@@ -278,50 +278,64 @@ impl Pinned<'_> {
         clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
-        if let [charge] = charges
-            && charge.quota.storage() != CounterStorage::Permits
-            && !matches!(charge.on, ChargeOn::Delay(_))
-        {
-            return self.check_single(charge, clock, readings);
+        match self.try_check(charges, &clock.now(), readings) {
+            Some(verdict) => {
+                Ok(Decision::plain(verdict, binding_index(verdict, readings), clock.now()))
+            }
+            None => self.check_slow(charges, clock, readings),
         }
-
-        self.table.advance_to(clock.now());
-        if let Err(refusal) = check_charge_count(charges) {
-            readings.clear();
-            return Err(refusal);
-        }
-
-        if !charges.is_empty()
-            && let Some(verdict) = self.try_multi(charges, clock.now(), readings)
-        {
-            return Ok(Decision::plain(verdict, binding_index(verdict, readings), clock.now()));
-        }
-
-        self.check_multi_slow(charges, clock, readings)
     }
 
+    /// The first half of [`Pinned::check`], which neither waits nor inserts. `None` means that nothing
+    /// has changed, that the contents of `readings` are unspecified, and that the caller must use
+    /// [`Pinned::check_slow`].
     #[inline(always)]
-    fn check_single<F: FnMut() -> Now>(
+    pub(crate) fn try_check(
         &self,
-        charge: &Charge,
-        clock: &mut DecisionClock<F>,
+        charges: &[Charge],
+        now: &Now,
         readings: &mut Vec<Reading>,
-    ) -> Result<Decision, Refusal> {
-        readings.clear();
-        let reading = self.check_one(charge, clock)?;
-        readings.push(reading);
-        Ok(decision(&[reading], clock.now()))
+    ) -> Option<Verdict> {
+        // The readings are written in place. Building one elsewhere would copy it twice.
+        if readings.len() != charges.len() {
+            readings.resize(charges.len(), PLACEHOLDER);
+        }
+        match (charges, &mut readings[..]) {
+            ([charge], [read]) if !matches!(charge.on, ChargeOn::Delay(_)) => {
+                self.try_one(charge, now, read)
+            }
+            (_, readings) => self.try_multi(charges, now, readings),
+        }
     }
 
-    /// Decides a check after `try_multi` has given up.
     #[inline(never)]
-    fn check_multi_slow<F: FnMut() -> Now>(
+    fn try_one(&self, charge: &Charge, now: &Now, read: &mut Reading) -> Option<Verdict> {
+        match self.try_one_bucket(charge, *now) {
+            Some(reading) => *read = reading,
+            None => *read = self.try_one_other(charge, *now)?,
+        }
+        Some(if read.passes() { Verdict::Allow } else { Verdict::Deny })
+    }
+
+    /// The second half of [`Pinned::check`], which can decide any check.
+    #[inline(never)]
+    pub(crate) fn check_slow<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
         clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
         readings.clear();
+        if let [charge] = charges
+            && charge.quota.storage() != CounterStorage::Permits
+            && !matches!(charge.on, ChargeOn::Delay(_))
+        {
+            readings.push(self.check_one_slow(self.table.shard(charge.key), charge, clock)?);
+            return Ok(decision(readings, clock.now()));
+        }
+
+        self.table.advance_to(clock.now());
+        check_charge_count(charges)?;
 
         // One denying limit denies the whole check. Most denials therefore need no lock and no
         // write, unless a limit also counts denied requests.
@@ -551,30 +565,24 @@ enum Presence {
 type WideCounters<'g> = StackVec<(WideCounter<'g>, usize), COUNTERS_MAX>;
 
 impl Pinned<'_> {
-    /// Tries to decide several charges without waiting for any lock.
-    ///
-    /// `None` means that nothing has changed, and that the contents of `readings` are unspecified.
+    /// Implements [`Pinned::try_check`] for several charges.
+    #[inline(never)]
     fn try_multi(
         &self,
         charges: &[Charge],
-        now: Now,
-        readings: &mut Vec<Reading>,
+        now: &Now,
+        readings: &mut [Reading],
     ) -> Option<Verdict> {
-        let needs_locks = |charge: &Charge| {
-            charge.quota.storage() == CounterStorage::Permits
-                || charge.on.chain_position().is_some()
-        };
-        if charges.iter().any(needs_locks) {
-            return None;
-        }
-
+        // The slow path reports these errors.
+        self.table.check_horizon(*now).and(check_charge_count(charges)).ok()?;
         let mut locked = StackVec::new();
         let verdict = self.decide_and_charge_narrow(charges, now, readings, &mut locked);
         for &(wide, index) in locked.as_slice() {
             match verdict {
                 Some(verdict) => {
                     let is_charged = verdict == Verdict::Allow && wide.fits;
-                    readings[index].fill = self.finish_wide(wide, &charges[index], is_charged, now);
+                    readings[index].fill =
+                        self.finish_wide(wide, &charges[index], is_charged, *now);
                 }
                 None => wide.unlock(),
             }
@@ -590,42 +598,32 @@ impl Pinned<'_> {
     fn decide_and_charge_narrow<'g>(
         &'g self,
         charges: &[Charge],
-        now: Now,
-        readings: &mut Vec<Reading>,
+        now: &Now,
+        readings: &mut [Reading],
         locked: &mut WideCounters<'g>,
     ) -> Option<Verdict> {
         let mut writes = PlannedWrites::new();
         let mut allow = true;
         let mut any_absent = false;
 
-        // Write the readings in place. Building one elsewhere would copy it twice.
-        if readings.len() != charges.len() {
-            readings.resize(charges.len(), PLACEHOLDER);
-        }
         for (index, (charge, read)) in charges.iter().zip(readings.iter_mut()).enumerate() {
-            read.quota = charge.quota;
-            read.max_delay = charge.on.max_delay();
-            read.fill = Fill::Stateless;
-            read.fits = true;
-            read.is_drained = false;
-            read.effect = charge.effect;
-
-            if charge.quota.storage() == CounterStorage::None {
-                let first = first_reading(charge);
-                read.cost = first.cost;
-                read.fits = first.fits;
-            } else {
-                match self.plan_charge(charge, index, now, read, &mut writes, locked)? {
-                    Presence::Present => {}
-                    Presence::Absent => any_absent = true,
+            // Each arm gets a copy of `plan_charge` that is specialized for one common case.
+            let presence = match (&charge.quota, charge.on) {
+                (Quota::Bucket(_), ChargeOn::Allow) => {
+                    self.plan_charge(charge, index, now, read, &mut writes, locked)
                 }
-            }
+                (Quota::Calendar(_), ChargeOn::Allow) => {
+                    self.plan_charge(charge, index, now, read, &mut writes, locked)
+                }
+                _ => self.plan_any_charge(charge, index, now, read, &mut writes, locked),
+            };
+            any_absent |= matches!(presence?, Presence::Absent);
             allow &= read.passes();
         }
 
         let writes = writes.as_slice();
         if !allow {
-            return self.deny_multi(charges, writes, now, readings);
+            return self.deny_multi(charges, writes, *now, readings);
         }
         // Charges on the same counter must be summed, which this path does not do. For an existing
         // counter the second lock attempt fails, but a missing counter needs this explicit test.
@@ -633,6 +631,19 @@ impl Pinned<'_> {
             return None;
         }
         self.lock_and_write(charges, writes)
+    }
+
+    #[inline(never)]
+    fn plan_any_charge<'g>(
+        &'g self,
+        charge: &Charge,
+        index: usize,
+        now: &Now,
+        read: &mut Reading,
+        writes: &mut PlannedWrites<'g>,
+        locked: &mut WideCounters<'g>,
+    ) -> Option<Presence> {
+        self.plan_charge(charge, index, now, read, writes, locked)
     }
 
     /// Reads the counter of the charge at `index` into `read`.
@@ -644,18 +655,26 @@ impl Pinned<'_> {
         &'g self,
         charge: &Charge,
         index: usize,
-        now: Now,
+        &now: &Now,
         read: &mut Reading,
         writes: &mut PlannedWrites<'g>,
         locked: &mut WideCounters<'g>,
     ) -> Option<Presence> {
-        // The slow path reports this error.
-        check_window(charge, now).ok()?;
-        let is_charged_even_if_denied = charge.on == ChargeOn::Retroactive && charge.cost > 0;
-        if is_charged_even_if_denied {
+        let is_charged_even_if_denied =
+            matches!(charge.on, ChargeOn::Retroactive) && charge.cost > 0;
+        let needs_locks = charge.quota.storage() == CounterStorage::Permits
+            || charge.on.chain_position().is_some();
+        if is_charged_even_if_denied || needs_locks {
             return None;
         }
+        if charge.quota.storage() == CounterStorage::None {
+            *read = first_reading(charge);
+            return Some(Presence::Present);
+        }
+        // The slow path reports this error.
+        check_window(charge, now).ok()?;
 
+        *read = reading(charge, Fill::Stateless);
         let cost = charged_units(charge, charge.cost);
         read.cost = required_units(charge, charge.cost);
         let presence = match self.slot_and_word(charge)? {
@@ -755,7 +774,7 @@ impl Pinned<'_> {
         now: Now,
         readings: &mut [Reading],
     ) -> Option<Verdict> {
-        let always = charges.iter().any(|charge| charge.on == ChargeOn::Always);
+        let always = charges.iter().any(|charge| matches!(charge.on, ChargeOn::Always));
         if always || has_duplicate_key(charges) {
             return None;
         }

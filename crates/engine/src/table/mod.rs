@@ -205,6 +205,11 @@ impl<F: FnMut() -> Now> DecisionClock<F> {
         self.now
     }
 
+    #[inline]
+    pub(crate) fn as_now(&self) -> &Now {
+        &self.now
+    }
+
     /// Reads the clock again. Neither cluster time nor wall time moves backwards.
     pub fn refresh(&mut self) -> Now {
         let read = (self.read)();

@@ -61,7 +61,8 @@ pub(super) const fn home(hash_high: u64, slots: u32, shard_bits: u32) -> usize {
 
 #[inline]
 pub(super) const fn shard(hash_high: u64, shard_bits: u32) -> usize {
-    if shard_bits == 0 { 0 } else { (hash_high >> (64 - shard_bits)) as usize }
+    // Two shifts, because `shard_bits` may be 0.
+    (hash_high >> 1 >> (63 - shard_bits)) as usize
 }
 
 /// Returns the initial size of shard `index`. Sizes are staggered over a factor of 1.25, so that

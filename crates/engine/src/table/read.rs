@@ -225,7 +225,28 @@ impl Pinned<'_> {
         self.table.shard(key).home(key, self.table.layout, &self.guard).prefetch();
     }
 
-    /// Prefetches the counters of a batch that is decided in order. Call it before each check, with
+    /// Prefetches all counters of a short batch.
+    #[inline(never)]
+    pub fn prefetch_all(&self, batch: &[Charge], now: Now) {
+        // A single charge has no other cache miss to overlap with.
+        if batch.len() > 1 && self.prefetch_slots(batch) {
+            batch.chunks(STEP).for_each(|step| self.prefetch_wide(step, now));
+        }
+    }
+
+    /// Returns whether some of the counters have wide state.
+    #[inline(always)]
+    fn prefetch_slots(&self, charges: &[Charge]) -> bool {
+        let mut has_wide = false;
+        for charge in charges {
+            // A charge without a counter has a key too, and is too rare to be worth a test.
+            self.prefetch(charge.key);
+            has_wide |= charge.quota.is_wide();
+        }
+        has_wide
+    }
+
+    /// Prefetches the counters of a long batch that is decided in order. Call it before each check, with
     /// `end` as the index in `batch` at which that check's charges end.
     #[inline(always)]
     pub fn look_ahead(&self, batch: &[Charge], end: usize, ahead: &mut Lookahead, now: Now) {
@@ -240,14 +261,7 @@ impl Pinned<'_> {
     #[inline(never)]
     fn prefetch_step(&self, batch: &[Charge], ahead: &mut Lookahead, now: Now) {
         let step = |from: usize| batch.get(from..batch.len().min(from + STEP)).unwrap_or_default();
-        let mut has_wide = false;
-        for charge in step(ahead.next) {
-            if charge.quota.storage() != CounterStorage::None {
-                self.prefetch(charge.key);
-                has_wide |= charge.quota.is_wide();
-            }
-        }
-
+        let has_wide = self.prefetch_slots(step(ahead.next));
         let previous = ahead.next.saturating_sub(STEP);
         if ahead.has_wide {
             self.prefetch_wide(step(previous), now);

@@ -3,8 +3,8 @@
 
 use tollkeeper_engine::batch::SubmitError;
 use tollkeeper_engine::charge::{Amend, Charge, Effect, LimitId};
-use tollkeeper_engine::decision::{Decision, Reading, Refusal, Retry, Verdict};
-use tollkeeper_engine::kinds::NextUnit;
+use tollkeeper_engine::decision::{Reading, Refusal, Retry, Verdict};
+use tollkeeper_engine::kinds::{NextUnit, Numbers};
 use tollkeeper_engine::permit::Permit;
 use tollkeeper_engine::quota::{Align, Kind, Quota, QuotaError};
 use tollkeeper_engine::reservation::{
@@ -19,7 +19,7 @@ use tollkeeper_policy::{
 use tollkeeper_protocol::request::{InlineLimit, InlineQuota};
 use tollkeeper_protocol::reservation::{self as wire, FollowUp};
 use tollkeeper_protocol::response::{
-    LimitInfo, LimitNumbers, NO_TIME, PrepareAnswer, Provenance, Slot, StaticHeader, Terse,
+    LimitInfo, LimitNumbers, NO_TIME, PrepareAnswer, Provenance, Slot, StaticHeader,
 };
 use tollkeeper_protocol::status::{self, Code};
 use tollkeeper_protocol::{Capabilities, EncodeError, Envelope, Op};
@@ -181,49 +181,22 @@ pub(super) fn error_code(error: &CheckError) -> Code {
     }
 }
 
-/// Builds the decision summary. `index_of` maps a position in `readings` to the limit's index on
-/// the wire.
-#[inline]
-pub(super) fn terse(
-    decision: &Decision,
-    readings: &[Reading],
-    index_of: impl Fn(usize) -> Option<u16>,
-    provenance: Provenance,
-) -> Terse {
-    let binding = decision.binding;
-    let wait = match (decision.verdict, binding.and_then(|binding| readings.get(binding))) {
-        (Verdict::Allow, _) if decision.delay == Nanos::ZERO => status::Retry::None,
-        (Verdict::Allow, _) => status::Retry::After(decision.delay.get()),
-        (Verdict::Deny, Some(reading)) => retry(reading.retry()),
-        // A policy rule denied the request, so a retry would be denied too.
-        (Verdict::Deny, None) => status::Retry::Never,
-    };
-
-    Terse {
-        decision: verdict(decision.verdict),
-        unmatched: false,
-        failed_open: false,
-        binding: binding.and_then(index_of),
-        retry: wait,
-        provenance,
-    }
-}
-
 #[inline(always)]
 pub(super) fn numbers(index: u16, reading: &Reading) -> LimitNumbers {
+    let Numbers { limit, remaining, next_unit, refilled_after } = reading.numbers();
     LimitNumbers {
         index,
         verdict: if reading.fits { status::Decision::Allow } else { status::Decision::Deny },
         shadow: reading.effect == Effect::Shadow,
         retry: retry(reading.retry()),
-        limit: reading.limit(),
-        remaining: reading.remaining(),
-        next_nanos: match reading.next_unit() {
+        limit,
+        remaining,
+        next_nanos: match next_unit {
             NextUnit::All => 0,
             NextUnit::After(span) => span.get().min(NO_TIME - 1),
             NextUnit::Unknown => NO_TIME,
         },
-        full_nanos: reading.refilled_after().map_or(NO_TIME, |span| span.get().min(NO_TIME - 1)),
+        full_nanos: refilled_after.map_or(NO_TIME, |span| span.get().min(NO_TIME - 1)),
     }
 }
 
@@ -350,11 +323,13 @@ pub(super) fn encode_prepare_answer(
     with_prepared(handle, policy_version, |prepared| prepared.encode(envelope, out))
 }
 
+#[inline]
 pub(super) fn request_id(id: tollkeeper_protocol::RequestId) -> RequestId {
     let tollkeeper_protocol::RequestId { session, sequence } = id;
     RequestId::Numbered { session, sequence }
 }
 
+#[inline]
 pub(super) fn required_permissions(op: Op) -> Permissions {
     match op {
         Op::CHECK | Op::REPORT | Op::SESSION | Op::USAGE => Permissions::CHECK,

@@ -21,9 +21,7 @@ mod values;
 
 mod reply;
 
-mod plain;
-
-mod plain_check;
+mod answer;
 
 mod handshake;
 
@@ -39,12 +37,11 @@ use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::table::{DecisionClock, Pinned};
 use tollkeeper_engine::time::{Nanos, Now, Timestamp};
-use tollkeeper_policy::RenderedReply;
 use tollkeeper_protocol::limits::{
     BATCH_ITEMS_MAX, FRAME_BYTES_MAX, HANDSHAKE_FRAME_BYTES_MAX, IN_FLIGHT_MAX,
     WRITE_BUFFER_BYTES_MAX,
 };
-use tollkeeper_protocol::response::{ErrorAnswer, LimitNumbers};
+use tollkeeper_protocol::response::ErrorAnswer;
 use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::{Envelope, next_frame};
 use tollkeeper_service::{
@@ -56,13 +53,11 @@ use crate::buffer_memory::BufferMemoryGuard;
 use crate::reporter::UnservedReporter;
 
 use error::encode_error;
-use plain::{AuthorizedHandle, ParsedChecks};
 
 pub use queue::ReplyQueue;
 
-/// How many requests, other than direct checks, a standalone node queues before it checks the size
-/// of the output. Their replies may be long, so one read could otherwise far exceed
-/// `WRITE_BUFFER_BYTES_MAX`.
+/// How many requests a standalone node queues before it decides them and checks the size of the
+/// output. Replies may be long, so one read could otherwise far exceed `WRITE_BUFFER_BYTES_MAX`.
 const LONG_REPLIES_MAX: usize = 16;
 
 /// Parsing stops at this many requests, so that a final BATCH frame still fits in one command
@@ -132,8 +127,8 @@ pub struct Workspace {
     pub arrived_at: Option<Timestamp>,
     /// Replacements for queues that are waiting for the log.
     spare_queues: Vec<ReplyQueue>,
-    rendered: RenderedReply,
-    numbers: Vec<LimitNumbers>,
+    /// Scratch space for a header value or a body.
+    text: String,
 }
 
 const SPARE_QUEUES_MAX: usize = 64;
@@ -141,10 +136,7 @@ const SPARE_QUEUES_MAX: usize = 64;
 impl Workspace {
     pub fn new(decider: Decider) -> Self {
         let queue = ReplyQueue::default();
-        let rendered = RenderedReply::default();
-        let spare_queues = Vec::new();
-        let numbers = Vec::new();
-        Self { decider, queue, arrived_at: None, spare_queues, rendered, numbers }
+        Self { decider, queue, arrived_at: None, spare_queues: Vec::new(), text: String::new() }
     }
 
     /// Removes the queue, so that it can wait for the log while other sessions use the workspace.
@@ -169,41 +161,17 @@ struct SessionContext<'w, F> {
     arrived_at: Option<Timestamp>,
     /// The time from which the deadlines of this read count, once a request has needed it.
     earliest_arrival: Option<Timestamp>,
-    rendered: &'w mut RenderedReply,
-    numbers: &'w mut Vec<LimitNumbers>,
-    /// Whether every check must be stored in `Requests`, instead of becoming a `DirectCheck`. True
-    /// in a cluster, and while the write-offs of a restored cluster still count.
-    stores_requests: bool,
-    /// Whether `tollkeeper tail` watches this node.
-    is_watched: bool,
-    /// The bytes of the current read. Empty when replying to requests that a cluster has decided.
-    input: &'w [u8],
-    /// The handle of the previous plain check.
-    last_handle: Option<AuthorizedHandle<'w>>,
+    text: &'w mut String,
 }
 
 impl<'w, F> SessionContext<'w, F> {
-    /// Creates a context without input, for requests that a cluster has decided.
-    fn for_replies(
+    fn new(
         decider: &'w mut Decider,
         view: ServiceView<'w>,
         clock: &'w mut DecisionClock<F>,
-        rendered: &'w mut RenderedReply,
-        numbers: &'w mut Vec<LimitNumbers>,
+        text: &'w mut String,
     ) -> Self {
-        Self {
-            is_watched: decider.service.tail().is_watched(),
-            decider,
-            view,
-            clock,
-            arrived_at: None,
-            earliest_arrival: None,
-            rendered,
-            numbers,
-            stores_requests: true,
-            input: &[],
-            last_handle: None,
-        }
+        Self { decider, view, clock, arrived_at: None, earliest_arrival: None, text }
     }
 }
 
@@ -246,6 +214,7 @@ impl Session {
         self.may_reorder
     }
 
+    #[inline]
     pub fn frame_bytes_max(&self) -> usize {
         if self.is_open() { FRAME_BYTES_MAX } else { HANDSHAKE_FRAME_BYTES_MAX }
     }
@@ -266,13 +235,7 @@ impl Session {
         let loaded = service.loaded();
         let table = service.state().table();
         let pinned = table.pin();
-        let (queue, mut context) = workspace.split(
-            &loaded,
-            &pinned,
-            clock,
-            input,
-            service.state().has_outstanding_shares(),
-        );
+        let (queue, mut context) = workspace.split(&loaded, &pinned, clock);
 
         let mut progress = ParseProgress::default();
         loop {
@@ -310,7 +273,7 @@ impl Session {
         let pipeline = RequestPipeline::new(&workspace.decider.service, clock.now().time);
         let table = workspace.decider.service.state().table();
         let pinned = table.pin();
-        let (queue, mut context) = workspace.split(&pipeline.loaded, &pinned, clock, input, true);
+        let (queue, mut context) = workspace.split(&pipeline.loaded, &pinned, clock);
 
         queue.clear();
         let progress = self.parse(queue, &mut context, input, IN_FLIGHT_MAX, BATCH_REQUESTS_MAX);
@@ -328,10 +291,10 @@ impl Session {
         clock: &mut DecisionClock<F>,
         out: &mut Vec<u8>,
     ) {
-        let Workspace { decider, queue, rendered, numbers, .. } = workspace;
+        let Workspace { decider, queue, text, .. } = workspace;
         self.tied_in_flight -= queue.tied_count;
         pipeline.finish(decider, clock, progress.frames, |decider, view, clock| {
-            let mut context = SessionContext::for_replies(decider, view, clock, rendered, numbers);
+            let mut context = SessionContext::new(decider, view, clock, text);
             self.reply(queue, &mut context, out);
         });
     }
@@ -344,9 +307,9 @@ impl Session {
         clock: &mut DecisionClock<F>,
         out: &mut Vec<u8>,
     ) {
-        let Workspace { decider, queue, rendered, numbers, .. } = workspace;
+        let Workspace { decider, queue, text, .. } = workspace;
         pipeline.finish_early(decider, |requests, decider, view| {
-            let mut context = SessionContext::for_replies(decider, view, clock, rendered, numbers);
+            let mut context = SessionContext::new(decider, view, clock, text);
             self.reply_from_shares(queue, requests, &mut context, out);
         });
     }
@@ -367,23 +330,6 @@ impl Session {
             if is_full || self.auth_delay.is_some() {
                 progress.has_more = true;
                 break;
-            }
-
-            if self.state == SessionState::Open {
-                let mut frames_max = replies_max - progress.replies;
-                if context.stores_requests {
-                    frames_max = frames_max.min(long_max - queue.long_replies());
-                }
-                let access = self.client.cached_access();
-                let rest = &input[progress.consumed..];
-                let ParsedChecks { frames, bytes } =
-                    context.parse_plain_checks(access, queue, rest, frames_max);
-                progress.consumed += bytes;
-                progress.frames += frames;
-                progress.replies += frames;
-                if frames == frames_max {
-                    continue;
-                }
             }
 
             match next_frame(&input[progress.consumed..], self.frame_bytes_max()) {
@@ -474,14 +420,10 @@ impl Workspace {
         loaded: &'w LoadedPolicy,
         pinned: &'w Pinned<'w>,
         clock: &'w mut DecisionClock<F>,
-        input: &'w [u8],
-        stores_requests: bool,
     ) -> (&'w mut ReplyQueue, SessionContext<'w, F>) {
-        let Self { decider, queue, arrived_at, rendered, numbers, .. } = self;
-        let view = ServiceView { loaded, pinned };
-        let arrived_at = *arrived_at;
-        let base = SessionContext::for_replies(decider, view, clock, rendered, numbers);
-        (queue, SessionContext { arrived_at, stores_requests, input, ..base })
+        let Self { decider, queue, arrived_at, text, .. } = self;
+        let context = SessionContext::new(decider, ServiceView { loaded, pinned }, clock, text);
+        (queue, SessionContext { arrived_at: *arrived_at, ..context })
     }
 }
 

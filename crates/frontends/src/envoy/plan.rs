@@ -145,7 +145,7 @@ pub(super) fn add(
             DescriptorAction::Release(permit) => access.release(batch, permit),
         };
         if let Some(rate) = descriptor.rate {
-            batch.item_mut(index).set_rate(0, rate);
+            batch.set_rate(index, 0, rate);
         }
         outcomes[descriptor.position] = OutcomeIndex::Request(index);
         false
@@ -185,7 +185,7 @@ fn add_checks(
 
         for (part, descriptor) in together.iter().enumerate() {
             if let Some(rate) = descriptor.rate {
-                batch.item_mut(check).set_rate(part, rate);
+                batch.set_rate(check, part, rate);
             }
             outcomes[descriptor.position] = OutcomeIndex::Part { check, part };
         }

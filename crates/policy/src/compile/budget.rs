@@ -23,8 +23,12 @@ pub(super) const NODE_STEPS: usize = 40;
 /// Steps for one copy of a limit in a handle.
 pub(super) const LIMIT_STEPS: usize = 100;
 
-/// Steps for one prepared charge.
+/// Steps for each combination of a handle's limit and a tier. Earlier releases spend these steps,
+/// and must be able to load every policy that their cluster accepts.
 pub(super) const CHARGE_STEPS: usize = 15;
+
+/// A handle with more such combinations spends no steps on them.
+pub(super) const BUDGETED_CHARGES_MAX: usize = 1024;
 
 /// Steps for a regular expression, in addition to one for each byte of its automaton.
 pub(super) const REGEX_STEPS: usize = 5000;

@@ -26,16 +26,13 @@ use crate::runtime::limit::Limit;
 use crate::runtime::limits::Limits;
 use crate::runtime::matcher::Matcher;
 use crate::runtime::meters::Meters;
-use crate::runtime::prepared::PreparedCharges;
 use crate::runtime::render::{STATUS_OK, STATUS_TOO_MANY_REQUESTS};
 use crate::runtime::reply::ReplyTemplates;
 use crate::runtime::request::NO_SLOT;
-use crate::runtime::route_index::RouteIndex;
 use crate::runtime::router::{RouteSetId, Router};
 use crate::runtime::routing::Routing;
 use crate::runtime::rules::{RuleScope, Rules};
 use crate::runtime::scope::Scope;
-use crate::runtime::single_limit::SingleLimit;
 use crate::runtime::slots::{AttributeSlot, Requirement, SlotUse, Slots};
 use crate::runtime::tiers::Tiers;
 use crate::text::attribute::ENDPOINT;
@@ -43,7 +40,7 @@ use crate::text::document::REQUESTS;
 use crate::text::keywords::WhenUnavailable;
 use crate::text::table_reader::report_if_too_many;
 
-use super::budget::{CHARGE_STEPS, ENTRY_STEPS, LIMIT_STEPS, NODE_STEPS};
+use super::budget::{BUDGETED_CHARGES_MAX, CHARGE_STEPS, ENTRY_STEPS, LIMIT_STEPS, NODE_STEPS};
 use super::{ApiLimit, Compiler, TIER};
 
 /// What a limit, or an API's rules, must know about a request's route.
@@ -175,7 +172,8 @@ impl Compiler<'_> {
 
         let steps = limits.iter().map(|limits| {
             let entries: usize = limits.iter().map(|compiled| compiled.needs.entries).sum();
-            let charges = PreparedCharges::count(limits.len(), self.tiers.list.len());
+            let charges = limits.len().saturating_mul(self.tiers.list.len() + 1);
+            let charges = if charges <= BUDGETED_CHARGES_MAX { charges } else { 0 };
             LIMIT_STEPS * limits.len()
                 + CHARGE_STEPS * charges
                 + ENTRY_STEPS * (entries + rules.entries)
@@ -224,7 +222,6 @@ impl Compiler<'_> {
             class: class.map(|class| self.classes[usize::from(class.set)].into()),
             meters: Meters { list: meters.into() },
             routing: Routing {
-                index: RouteIndex::new(&copies, known.sets.words()),
                 router: needs_router.then(|| router.clone()),
                 known_sets: known.sets,
                 has_endpoint_keys: copies
@@ -237,6 +234,9 @@ impl Compiler<'_> {
                 slot: attribute(TIER),
                 default: self.tiers.default,
             },
+            has_account_or_tier: account.is_some()
+                || !self.tiers.list.is_empty()
+                || slots.iter().any(|slot| &*slot.name == ACCOUNT),
             account,
             rules: Rules {
                 list: self.rules.clone(),
@@ -256,15 +256,12 @@ impl Compiler<'_> {
                 by_attribute: attribute_slots.into(),
                 has_route: needs_router,
             },
-            prepared: PreparedCharges::new(&copies, self.tiers.list.len()),
             limits: Limits::new(copies, limit_indexes(limits, limits_of_api)),
-            single_limit: None,
             reply: reply.clone(),
             unavailable_reply: unavailable_reply(limits, reply),
             envoy: EnvoySettings { text: text.envoy.clone() },
         };
 
-        handle.single_limit = single_limit(&handle);
         handle.layout = layout_hash(&handle);
         handle
     }
@@ -586,32 +583,6 @@ fn denial_headers(reply: &ReplyTemplates) -> Box<[(Box<str>, Box<str>)]> {
     headers
         .filter_map(|header| Some((header.name.clone(), header.constant_on_denial()?.into())))
         .collect()
-}
-
-/// Returns the data for the single-limit fast path, if the handle qualifies.
-fn single_limit(handle: &Handle) -> Option<SingleLimit> {
-    let is_plain = handle.class.is_some()
-        && handle.routing.router.is_none()
-        && handle.rules.scopes.is_empty()
-        && !handle.limits.has_notifications()
-        && handle.slots.declared.is_empty()
-        && !handle.limits.has_chains();
-    if !is_plain {
-        return None;
-    }
-    SingleLimit::from_limits(&handle.limits)
-        .filter(|single| handle.account.as_ref().is_none_or(|slots| slots.account != single.slot))
-        .filter(|single| handle.slots.logged.is_empty() || identifies_customer(handle, single.slot))
-}
-
-/// Returns whether the value in `slot` is enough to describe the customer. The single-limit fast
-/// path keeps no other value.
-fn identifies_customer(handle: &Handle, slot: u16) -> bool {
-    // Offenders are listed with their tier, and totals are named from the whole request.
-    *handle.slots.logged == [slot]
-        && handle.account.is_none()
-        && handle.slot("tier").is_none()
-        && !handle.limits.has_totals()
 }
 
 /// Returns the attributes that the limit's tables, conditions and calendar read.

@@ -95,7 +95,18 @@ impl Compiler<'_> {
         let bodies = denial_templates(&text.body, &codes, &mut scope, errors, read);
         let body_type = text.body_type;
         let content_type = headers.iter().position(ReplyHeader::is_content_type);
-        let reply = ReplyTemplates { headers, sources, texts, bodies, body_type, content_type };
+        let mut reply = ReplyTemplates {
+            headers,
+            sources,
+            texts,
+            bodies,
+            body_type,
+            content_type,
+            layouts: Default::default(),
+            has_warnings: false,
+            shows_request: false,
+        };
+        reply.compile();
 
         // After an error the reply is incomplete, and these checks would report spurious problems.
         if errors.len() == 0 {

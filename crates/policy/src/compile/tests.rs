@@ -63,26 +63,6 @@ fn the_built_in_example_compiles_to_what_it_says() {
 }
 
 #[test]
-fn a_class_keeps_its_shortcut_if_only_its_key_is_logged() {
-    let has_shortcut = |text: &str| {
-        compile_text(text).find_handle("media", Some("read")).unwrap().single_limit().is_some()
-    };
-    let logging = |attributes: &str| {
-        format!(
-            "schema = 1\n[api.media]\nlog_attrs = [{attributes}]\n\
-             class.read = ['GET /a']\nclass.write = ['POST /a']\n\
-             limit.read = {{ on = 'read', per = ['team'], bucket = '1/s' }}\n\
-             limit.write = {{ on = 'write', per = ['user'], bucket = '1/s' }}\n"
-        )
-    };
-
-    assert!(has_shortcut(BUILT_IN.text), "the benches measure this class");
-    assert!(has_shortcut(&logging("'team'")));
-    assert!(!has_shortcut(&logging("'user'")));
-    assert!(!has_shortcut(&logging("'team', 'user'")));
-}
-
-#[test]
 fn layouts_differ_if_positions_change_their_meaning() {
     let policy = compile_text(BUILT_IN.text);
     let mut layouts: Vec<u64> = policy.handles().iter().map(Handle::layout).collect();

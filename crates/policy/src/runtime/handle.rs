@@ -14,13 +14,7 @@ pub(crate) mod accounts;
 
 pub(crate) mod routing;
 
-pub(crate) mod route_index;
-
 pub(crate) mod limits;
-
-pub(crate) mod single_limit;
-
-pub(crate) mod prepared;
 
 pub(crate) mod envoy;
 
@@ -39,9 +33,7 @@ use accounts::AccountSlots;
 use envoy::EnvoySettings;
 use limits::Limits;
 use meters::Meters;
-use prepared::PreparedCharges;
 use routing::Routing;
-use single_limit::SingleLimit;
 use slots::Slots;
 use tiers::Tiers;
 
@@ -60,10 +52,9 @@ pub struct Handle {
     pub(crate) tiers: Tiers,
     /// `None` if nothing needs the account, or the API has no identities.
     pub(crate) account: Option<AccountSlots>,
+    pub(crate) has_account_or_tier: bool,
     pub(crate) rules: Rules,
     pub(crate) limits: Limits,
-    pub(crate) prepared: PreparedCharges,
-    pub(crate) single_limit: Option<SingleLimit>,
     pub(crate) reply: Arc<ReplyTemplates>,
     pub unavailable_reply: UnavailableReply,
     pub envoy: EnvoySettings,
@@ -93,6 +84,7 @@ impl core::fmt::Debug for Handle {
 
 impl Handle {
     /// Returns the handle's number within the policy. Numbers start at 1.
+    #[inline]
     pub fn number(&self) -> u32 {
         self.number
     }
@@ -114,6 +106,7 @@ impl Handle {
     ///
     /// While the hash is unchanged, slots, meters, limits and headers keep their positions, and
     /// whether callers should send reports does not change.
+    #[inline]
     pub fn layout(&self) -> u64 {
         self.layout
     }
@@ -138,12 +131,6 @@ impl Handle {
         self.slots.index_of(attribute)
     }
 
-    /// Returns the fast path for a handle with just one simple limit.
-    #[inline]
-    pub fn single_limit(&self) -> Option<&SingleLimit> {
-        self.single_limit.as_ref()
-    }
-
     #[inline]
     pub fn meters(&self) -> &Meters {
         &self.meters
@@ -162,10 +149,16 @@ impl Handle {
         self.limits.iter().find(|limit| limit.id == id)
     }
 
-    /// Returns the names of the response headers, in the order of
-    /// [`RenderedReply::headers`](crate::RenderedReply::headers).
+    /// Returns the names of the response headers. A [`ReplyWriter`](crate::ReplyWriter) gets each
+    /// header's index in this list.
     pub fn header_names(&self) -> impl ExactSizeIterator<Item = &str> {
         self.reply.header_names()
+    }
+
+    /// Returns whether a reply can show the request's attributes or its tier.
+    #[inline]
+    pub fn reply_shows_request(&self) -> bool {
+        self.reply.shows_request
     }
 
     /// Returns the rules, which are evaluated before any limit.

@@ -27,6 +27,8 @@ pub(crate) mod overrides;
 
 pub(crate) mod charge;
 
+pub(crate) mod plan;
+
 pub(crate) mod scratch;
 
 pub(crate) mod no_share;

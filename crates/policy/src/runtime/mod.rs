@@ -42,9 +42,7 @@ pub(crate) mod billing;
 // Short paths for the rest of the crate.
 pub(crate) use attributes::{address, identities, request, resolved};
 pub(crate) use collections::{bit_set, bytes, trie};
-pub(crate) use handle::{
-    accounts, envoy, limits, meters, prepared, route_index, routing, single_limit, slots, tiers,
-};
+pub(crate) use handle::{accounts, envoy, limits, meters, routing, slots, tiers};
 pub(crate) use inspect::subject;
 pub(crate) use limit::{
     calendar, capacity, charge, entries, key, key_scheme, name, no_share, overrides, pricing,

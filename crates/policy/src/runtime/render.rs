@@ -1,8 +1,11 @@
 //! Renders a decision as the HTTP status, headers and body that the policy prescribes.
 //!
-//! All frontends share this code, so a policy produces the same response over every protocol.
+//! All frontends share this code, so a policy produces the same response over every protocol. A
+//! frontend supplies a [`ReplyWriter`] that encodes the reply, or reads a [`RenderedReply`].
 
 use core::fmt::{self, Write};
+use core::ops::Range;
+use std::borrow::Cow;
 
 use tollkeeper_engine::charge::Effect;
 use tollkeeper_engine::decision::{Decision, Reading, Retry, Verdict, binding_index};
@@ -19,7 +22,8 @@ use super::handle::tiers::Tier;
 use super::limit::Limit;
 use super::limit::charge::Context;
 use super::templates::escape::Escape;
-use super::templates::reply::DenialTemplates;
+use super::templates::quantities::write_number;
+use super::templates::reply::{CompiledHeader, DenialTemplates, HeaderValue};
 use super::templates::structured;
 use super::templates::template::{Placeholder, PlaceholderValues, Quantity, ShownLimit, Template};
 
@@ -34,31 +38,42 @@ const TYPICAL_HEADERS_BYTES: usize = 128;
 
 const TYPICAL_BODY_BYTES: usize = 256;
 
+/// The destination of a reply. It gets the status, then the headers that are sent in ascending
+/// order, and then the body, if there is one.
+///
+/// A header's `index` is its position in [`Handle::header_names`].
+pub trait ReplyWriter {
+    fn status(&mut self, status: u16);
+
+    fn integer_header(&mut self, index: usize, value: u64);
+
+    /// Calls `write` to append the value. The header is omitted if `write` returns false.
+    fn text_header(&mut self, index: usize, write: impl FnOnce(&mut String) -> bool);
+
+    /// Calls `write` to append the body.
+    fn body(&mut self, content_type: ContentType<'_>, write: impl FnOnce(&mut String));
+}
+
+/// The content type of a body. Frontends and clients send it themselves, so it is not among the
+/// headers.
+#[derive(Clone, Copy, Debug)]
+pub struct ContentType<'a> {
+    pub text: &'a str,
+    /// The index of the policy's header that has set the content type, if one has.
+    header: Option<usize>,
+}
+
 /// A rendered status, headers and body. Reuse one value across requests to avoid allocating.
 #[derive(Clone, Debug, Default)]
 pub struct RenderedReply {
     status: u16,
-    /// All header values, concatenated.
-    header_values: String,
-    headers: Vec<WrittenHeader>,
-    /// Meaningful only if `content_type` is set.
+    /// The header values and the content type, concatenated.
+    values: String,
+    /// The index of each header that is sent, and its range of `values`.
+    headers: Vec<(usize, Range<usize>)>,
+    /// A range of `values`, and [`ContentType::header`]. `None` if there is no body.
+    content_type: Option<(Range<usize>, Option<usize>)>,
     body: String,
-    content_type: Option<ContentType>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct WrittenHeader {
-    /// The end offset in `header_values`. The value starts where the previous one ends.
-    end: usize,
-    is_present: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ContentType {
-    Default(BodyType),
-    /// The value of the policy's header with this index. Frontends and clients send a body's
-    /// content type themselves, so the header is marked as absent.
-    Header(usize),
 }
 
 impl RenderedReply {
@@ -66,75 +81,58 @@ impl RenderedReply {
         self.status
     }
 
-    /// Returns the header values in the order of [`Handle::header_names`], with `None` for a header
-    /// that is omitted.
+    /// Returns the index and value of each header that is sent, except for the body's content type.
     #[inline]
-    pub fn headers(&self) -> impl ExactSizeIterator<Item = Option<&str>> {
-        let headers = self.headers.iter().enumerate();
-        headers.map(|(index, header)| header.is_present.then(|| self.raw_header(index)))
+    pub fn headers(&self) -> impl Iterator<Item = (usize, &str)> {
+        self.headers.iter().map(|(index, value)| (*index, &self.values[value.clone()]))
     }
 
-    /// Returns the content type of the body, or `None` if there is no body. [`Self::headers`] omits
-    /// the content type of a body.
+    /// Returns the content type of the body, or `None` if there is no body.
     #[inline]
     pub fn content_type(&self) -> Option<&str> {
-        Some(match self.content_type? {
-            ContentType::Default(body_type) => body_type.content_type(),
-            ContentType::Header(index) => self.raw_header(index),
-        })
+        self.content_type.as_ref().map(|(value, _)| &self.values[value.clone()])
     }
 
     /// Returns one header value. Unlike [`Self::headers`], this includes the body's `Content-Type`.
     pub(crate) fn header(&self, index: usize) -> Option<&str> {
-        if self.content_type == Some(ContentType::Header(index)) {
+        if self.content_type.as_ref().is_some_and(|(_, header)| *header == Some(index)) {
             return self.content_type();
         }
-        self.headers().nth(index).flatten()
-    }
-
-    /// Returns the text that was written for a header, even if the header is omitted.
-    #[inline]
-    fn raw_header(&self, index: usize) -> &str {
-        let start = index.checked_sub(1).map_or(0, |before| self.headers[before].end);
-        &self.header_values[start..self.headers[index].end]
-    }
-
-    fn omit_header(&mut self, index: usize) {
-        self.headers[index].is_present = false;
-    }
-
-    /// Turns the header at `index` into the body's content type, unless the header is blank.
-    /// Returns the extra escaping that this content type requires.
-    fn use_as_content_type(&mut self, index: usize, body_type: BodyType) -> Option<Escape> {
-        self.omit_header(index);
-        if self.raw_header(index).trim_ascii().is_empty() {
-            return None;
-        }
-
-        self.content_type = Some(ContentType::Header(index));
-        Escape::for_content_type(body_type, self.raw_header(index))
+        self.headers().find(|(sent, _)| *sent == index).map(|(_, value)| value)
     }
 
     pub fn body(&self) -> Option<&str> {
-        self.content_type.map(|_| self.body.as_str())
+        self.content_type.as_ref().map(|_| self.body.as_str())
     }
+}
 
-    fn reset(&mut self, status: u16) {
+impl ReplyWriter for RenderedReply {
+    fn status(&mut self, status: u16) {
         self.status = status;
-        self.header_values.clear();
+        self.values.clear();
         self.headers.clear();
-        self.body.clear();
         self.content_type = None;
     }
 
-    /// Appends a header. `write` returns false to omit the header.
-    fn push_header(&mut self, write: impl FnOnce(&mut String) -> bool) {
-        if self.headers.is_empty() {
-            self.header_values.reserve(TYPICAL_HEADERS_BYTES);
-        }
+    fn integer_header(&mut self, index: usize, value: u64) {
+        self.text_header(index, |text| write_number(value, text).is_ok());
+    }
 
-        let is_present = write(&mut self.header_values);
-        self.headers.push(WrittenHeader { end: self.header_values.len(), is_present });
+    fn text_header(&mut self, index: usize, write: impl FnOnce(&mut String) -> bool) {
+        let start = self.values.len();
+        self.values.reserve(TYPICAL_HEADERS_BYTES.saturating_sub(start));
+        if write(&mut self.values) {
+            self.headers.push((index, start..self.values.len()));
+        }
+    }
+
+    fn body(&mut self, content_type: ContentType<'_>, write: impl FnOnce(&mut String)) {
+        let start = self.values.len();
+        self.values.push_str(content_type.text);
+        self.content_type = Some((start..self.values.len(), content_type.header));
+        self.body.clear();
+        self.body.reserve(TYPICAL_BODY_BYTES);
+        write(&mut self.body);
     }
 }
 
@@ -152,7 +150,8 @@ impl Handle {
         &'a self,
         rendered: &'a RenderedReply,
     ) -> impl Iterator<Item = (&'a str, &'a str)> {
-        self.header_names().zip(rendered.headers()).filter_map(|(name, value)| Some((name, value?)))
+        let name = |index: usize| Some(&*self.reply.headers.get(index)?.name);
+        rendered.headers().filter_map(move |(index, value)| Some((name(index)?, value)))
     }
 
     /// Renders the reply for `decision` into `out`.
@@ -160,6 +159,7 @@ impl Handle {
     /// `resolved` and `limits` are what [`Handle::resolve`] produced for this request alone.
     /// `readings` has one element for each charge. Both slices are empty if a rule decided the
     /// request.
+    #[inline(always)]
     pub fn render(
         &self,
         resolved: &Resolved,
@@ -167,13 +167,9 @@ impl Handle {
         Requester { request, identities }: Requester<'_>,
         decision: &Decision,
         readings: &[Reading],
-        out: &mut RenderedReply,
+        out: &mut impl ReplyWriter,
     ) {
-        if resolved.rule.is_some() {
-            return self.render_rule_reply(resolved, request, identities, out);
-        }
-
-        let tier = resolved.tier.or_else(|| self.tiers.tier_of(request));
+        let Resolved { tier, rule, .. } = *resolved;
         let reply = ReplyValues {
             handle: self,
             limits,
@@ -182,75 +178,13 @@ impl Handle {
             decision,
             readings,
             tier,
-            rule: None,
-        };
-
-        let status = match decision.verdict {
-            Verdict::Allow => STATUS_OK,
-            Verdict::Deny => reply
-                .binding_limit()
-                .map_or(self.unavailable_reply.denial_status, |limit| limit.status),
-        };
-        self.write(&reply, status, out);
-    }
-
-    fn render_rule_reply(
-        &self,
-        resolved: &Resolved,
-        request: &Request<'_>,
-        identities: &Identities,
-        out: &mut RenderedReply,
-    ) {
-        let rule = resolved.rule.filter(|rule| usize::from(*rule) < self.rules.len());
-        let Some(decision) = self.rules.decision(resolved, Now::default()) else { return };
-        let denied = decision.verdict == Verdict::Deny;
-
-        let reply = ReplyValues {
-            handle: self,
-            limits: &[],
-            request,
-            identities,
-            decision: &decision,
-            readings: &[],
-            tier: resolved.tier.or_else(|| self.tiers.tier_of(request)),
             rule,
         };
-
-        let status = match rule.map(|rule| &self.rules[usize::from(rule)]) {
-            Some(rule) if denied => rule.status,
-            _ => STATUS_OK,
-        };
-        self.write(&reply, status, out);
-    }
-
-    fn write(&self, reply: &ReplyValues<'_>, status: u16, out: &mut RenderedReply) {
-        let verdict = reply.decision.verdict;
-        let has_warnings = self.reply.headers.iter().any(|header| header.warned.is_some());
-        let warns = has_warnings && reply.warns();
-
-        out.reset(status);
-        for header in &self.reply.headers {
-            out.push_header(|text| {
-                header
-                    .template_for(verdict, warns)
-                    .is_some_and(|value| value.write_header(reply, text))
-            });
-        }
-
-        if verdict == Verdict::Deny
-            && let Some(body) = reply.denial_template(&self.reply.bodies)
-        {
-            let body_type = self.reply.body_type;
-            out.content_type = Some(ContentType::Default(body_type));
-            let escape =
-                self.reply.content_type.and_then(|at| out.use_as_content_type(at, body_type));
-
-            out.body.reserve(TYPICAL_BODY_BYTES);
-            match (escape, body_type) {
-                (Some(escape), _) => escape.write_body(body, reply, &mut out.body),
-                (None, BodyType::Json) => body.write_json(reply, &mut out.body),
-                (None, BodyType::Text) => body.write_text(reply, &mut out.body),
-            }
+        if decision.verdict == Verdict::Allow {
+            out.status(STATUS_OK);
+            reply.write_headers(None, out);
+        } else {
+            reply.write_denial(out);
         }
     }
 
@@ -261,7 +195,7 @@ impl Handle {
         &self,
         request: &Request<'_>,
         identities: &Identities,
-        out: &mut RenderedReply,
+        out: &mut impl ReplyWriter,
     ) {
         let decision = &Decision::plain(Verdict::Deny, None, Now::default());
         let context = Context { identities: Some(identities), ..Context::default() };
@@ -277,26 +211,27 @@ impl Handle {
             tier,
             rule: None,
         };
-        self.write(&reply, STATUS_BAD_REQUEST, out);
-
+        out.status(STATUS_BAD_REQUEST);
         // The frontend supplies the error body, with its own content type.
-        if let Some(index) = self.reply.content_type {
-            out.omit_header(index);
-        }
+        reply.write_headers(self.reply.content_type, out);
     }
 
     /// Renders the reply for a request that could not be decided. There are no readings to show, so
     /// a denial has only the constant headers and no body, and an allow has no headers.
-    pub fn render_unavailable(&self, when_unavailable: WhenUnavailable, out: &mut RenderedReply) {
-        let denied = when_unavailable == WhenUnavailable::Deny;
-        out.reset(if denied { self.unavailable_reply.denial_status } else { STATUS_OK });
+    pub fn render_unavailable(
+        &self,
+        when_unavailable: WhenUnavailable,
+        out: &mut impl ReplyWriter,
+    ) {
+        if when_unavailable != WhenUnavailable::Deny {
+            return out.status(STATUS_OK);
+        }
 
-        for header in &self.reply.headers {
-            let value = if denied { header.constant_on_denial() } else { None };
-            out.push_header(|text| {
-                text.push_str(value.unwrap_or_default());
-                value.is_some()
-            });
+        out.status(self.unavailable_reply.denial_status);
+        for (index, header) in self.reply.headers.iter().enumerate() {
+            if let Some(value) = header.constant_on_denial() {
+                out.text_header(index, |text| text.write_str(value).is_ok());
+            }
         }
     }
 }
@@ -314,11 +249,97 @@ struct ReplyValues<'a> {
 }
 
 impl<'a> ReplyValues<'a> {
+    /// Writes all headers but the one at index `except`.
+    #[inline(always)]
+    fn write_headers(&self, except: Option<usize>, out: &mut impl ReplyWriter) {
+        let now = self.decision.now;
+        let binding = self.binding_reading();
+        for CompiledHeader { index, value } in self.layout() {
+            let integer = match value {
+                _ if except == Some(*index) => None,
+                HeaderValue::Integer(shown, field) => {
+                    let reading = match shown {
+                        ShownLimit::Binding => binding,
+                        _ => self.shown_limit(*shown).map(|(_, reading)| reading),
+                    };
+                    reading.and_then(|reading| field.integer(reading, now))
+                }
+                HeaderValue::RetryAfter(time_format) => {
+                    self.retry_after().map(|after| time_format.integer(after, now))
+                }
+                HeaderValue::Text(template) => {
+                    out.text_header(*index, |text| self.write_text_header(template, text));
+                    None
+                }
+            };
+            if let Some(integer) = integer {
+                out.integer_header(*index, integer);
+            }
+        }
+    }
+
+    #[inline(always)]
+    fn layout(&self) -> &'a [CompiledHeader] {
+        let templates = &*self.handle.reply;
+        let is_denied = self.decision.verdict == Verdict::Deny;
+        let warns = templates.has_warnings && self.warns();
+        &templates.layouts[usize::from(is_denied)][usize::from(warns)]
+    }
+
+    #[inline(never)]
+    fn write_text_header(&self, template: &Template, out: &mut String) -> bool {
+        template.write_header(self, out)
+    }
+
+    #[inline(always)]
+    fn write_denial(&self, out: &mut impl ReplyWriter) {
+        let Handle { reply: templates, rules, unavailable_reply, .. } = self.handle;
+        let status = match self.rule {
+            Some(rule) => rules.get(usize::from(rule)).map(|rule| rule.status),
+            None => self.binding_limit().map(|limit| limit.status),
+        };
+        out.status(status.unwrap_or(unavailable_reply.denial_status));
+
+        let body = self.denial_template(&templates.bodies);
+        self.write_headers(body.and(templates.content_type), out);
+        let Some(body) = body else { return };
+
+        let own = self.own_content_type();
+        let own = own.as_deref().filter(|text| !text.trim_ascii().is_empty());
+        let content_type = ContentType {
+            text: own.unwrap_or(templates.body_type.content_type()),
+            header: own.and(templates.content_type),
+        };
+        out.body(content_type, |text| self.write_body(body, own, text));
+    }
+
+    /// Returns the value of the policy's `Content-Type` header, if the reply has that header.
+    fn own_content_type(&self) -> Option<Cow<'a, str>> {
+        let header = &self.handle.reply.headers[self.handle.reply.content_type?];
+        let template = header.template_for(self.decision.verdict, self.warns())?;
+        if let Some(text) = template.as_text() {
+            return Some(text.into());
+        }
+        let mut text = String::new();
+        self.write_text_header(template, &mut text).then_some(text.into())
+    }
+
+    fn write_body(&self, body: &Template, content_type: Option<&str>, out: &mut String) {
+        let body_type = self.handle.reply.body_type;
+        match (content_type.and_then(|text| Escape::for_content_type(body_type, text)), body_type) {
+            (Some(escape), _) => escape.write_body(body, self, out),
+            (None, BodyType::Json) => body.write_json(self, out),
+            (None, BodyType::Text) => body.write_text(self, out),
+        }
+    }
+
+    #[inline]
     fn binding_limit(&self) -> Option<&'a Limit> {
         let index = *self.limits.get(self.decision.binding?)?;
         self.handle.limits.get(usize::from(index))
     }
 
+    #[inline]
     fn binding_reading(&self) -> Option<&'a Reading> {
         self.readings.get(self.decision.binding?)
     }
@@ -401,14 +422,16 @@ impl<'a> ReplyValues<'a> {
             return None;
         }
 
-        match self.binding_reading()?.retry() {
-            Retry::After(span) => Some(span),
+        let wait = match self.binding_reading()?.retry() {
+            Retry::After(span) => span,
             // The engine cannot predict other callers, so use the limit's configured `retry_after`.
             Retry::OnOthers(_) => {
-                Some(self.binding_limit()?.charging.retry_after?.max(self.longest_wait()))
+                self.binding_limit()?.charging.retry_after?.max(self.longest_wait())
             }
-            Retry::Now | Retry::Never => None,
-        }
+            Retry::Now | Retry::Never => return None,
+        };
+        // Never tell a denied caller to retry immediately.
+        Some(wait.max(Nanos::new(1)))
     }
 
     /// Returns the longest wait among the enforced limits that have a retry time.
@@ -423,7 +446,8 @@ impl<'a> ReplyValues<'a> {
     }
 
     fn tier(&self) -> Option<&'a Tier> {
-        self.handle.tiers.get(usize::from(self.tier?))
+        let tier = self.tier.or_else(|| self.handle.tiers.tier_of(self.request))?;
+        self.handle.tiers.get(usize::from(tier))
     }
 
     fn attribute(&self, index: u16) -> Option<&'a [u8]> {
@@ -458,8 +482,7 @@ impl PlaceholderValues for ReplyValues<'_> {
             }
             Placeholder::RetryAfter(time_format) => {
                 let Some(span) = self.retry_after() else { return Ok(false) };
-                // Never tell a denied caller to retry immediately.
-                time_format.write(span.max(Nanos::new(1)), now, out)?;
+                time_format.write(span, now, out)?;
                 Ok(true)
             }
             Placeholder::Attribute(index) => {
@@ -556,7 +579,7 @@ always.From = '{from.name}.{from.remaining}'
                 let mut clock = DecisionClock::new(|| now);
                 let decision = table.pin().check(&charges, &mut clock, &mut readings).unwrap();
                 handle.render(&resolved, &limits, Requester { request: &request, identities: &Identities::default() }, &decision, &readings, &mut rendered);
-                let shown: Vec<Option<&str>> = rendered.headers().take(2).collect();
+                let shown = [rendered.header(0), rendered.header(1)];
                 prop_assert!(shown[0].is_some());
                 prop_assert_eq!(shown[0], shown[1]);
             }

@@ -75,6 +75,10 @@ impl TimeFormat {
     }
 
     /// Returns whether the value is a number, which needs no quotes in JSON.
+    pub(crate) fn is_integer(self) -> bool {
+        matches!(self, Self::Seconds | Self::Millis | Self::Epoch | Self::EpochMillis)
+    }
+
     pub(crate) fn is_number(self) -> bool {
         !matches!(self, Self::Rfc3339 | Self::Go | Self::HttpDate)
     }
@@ -139,6 +143,14 @@ impl Field {
         match self {
             Self::Reset(time_format) | Self::Next(time_format) => time_format.is_number(),
             _ => true,
+        }
+    }
+
+    pub(crate) fn is_integer(self) -> bool {
+        match self {
+            Self::Reset(time_format) | Self::Next(time_format) => time_format.is_integer(),
+            Self::Rate(_) => false,
+            Self::Limit | Self::Remaining | Self::Used | Self::Cost => true,
         }
     }
 

@@ -21,14 +21,14 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tollkeeper_engine::batch::{AppliedBatch, Command, LogHealth, Outcome, SubmitError};
 use tollkeeper_engine::billing::totals::to_epoch_secs;
-use tollkeeper_engine::decision::{Decision, Reading, Refusal};
+use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::shares::FlushWait;
 use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 
-use crate::{BatchReply, Core, LoadedPolicy, Service};
+use crate::{BatchReply, Consensus, Core, LoadedPolicy, Service};
 
 use super::billing::{BeforeSubmit, estimate_calendar};
 use super::decision_path::{DecisionPath, PathSelector};
@@ -36,7 +36,6 @@ use super::denial_shortcut::EarlierReads;
 use super::error::CheckError;
 use super::reconciliation::InFlightFallbacks;
 use super::relay::RelayPoller;
-use super::request::policy_change::{can_switch_policy, reject_submitted, resolve_again};
 use super::request::{ItemStage, Operation, Owner, RefusedItem, Requests, ServiceView};
 
 /// The maximum number of attempts for a batch that keeps going stale.
@@ -148,8 +147,8 @@ impl PendingRequests {
         let now = service.now();
 
         for index in 0..requests.len() {
-            let ItemStage::Submitted(number) = requests.items[index].stage else { continue };
-            requests.items[index].stage = ItemStage::Rejected(error);
+            let ItemStage::Submitted(number) = *requests.item(index).stage() else { continue };
+            requests.item_mut(index).reject(error);
             // The client will retry with the same idempotency key, and so learn this attempt's
             // outcome.
             if requests.item(index).id().is_some() && !requests.item(index).is_last_attempt() {
@@ -157,7 +156,7 @@ impl PendingRequests {
             }
             let (_, request) =
                 service.local_fallback().handle_unavailable(requests, index, view, error, now);
-            if !matches!(requests.items[index].operation, Operation::UpdateReservation)
+            if !matches!(requests.item(index).operation(), Operation::UpdateReservation)
                 && let Some(request) = request
             {
                 in_flight.push((number, request));
@@ -176,13 +175,9 @@ impl PendingRequests {
     /// Returns whether the log has a request whose effect matters without a response, such as a
     /// report, a settlement or a release.
     fn awaits_non_check(&self) -> bool {
-        self.requests.items.iter().any(|item| {
-            let is_check = matches!(
-                item.operation,
-                Operation::CheckOne { .. } | Operation::Check { .. } | Operation::CheckInline(_)
-            );
-            !is_check && matches!(item.stage, ItemStage::Submitted(_))
-        })
+        self.requests
+            .items()
+            .any(|item| !item.is_check() && matches!(item.stage(), ItemStage::Submitted(_)))
     }
 
     /// Moves the requests to a task of their own, which resubmits them if their batch is stale.
@@ -239,12 +234,10 @@ impl Future for PendingRequests {
             let newer =
                 (is_stale && this.attempts < ATTEMPTS_MAX).then(|| this.service.policy.load_full());
             if let Some(loaded) =
-                newer.filter(|new| can_switch_policy(&this.requests, &this.loaded, new))
+                newer.filter(|new| this.requests.can_switch_policy(&this.loaded, new))
             {
                 this.attempts += 1;
-                let table = this.service.state.table();
-                let view = ServiceView { loaded: &loaded, pinned: &table.pin() };
-                resolve_again(&mut this.requests, &this.loaded, view, clock.now());
+                this.requests.resolve_again(&this.loaded, &loaded, clock.now());
                 this.loaded = loaded;
             } else {
                 record_batch(&this.service, &this.loaded, &mut this.requests, result);
@@ -283,12 +276,12 @@ fn record_batch(
 ) {
     let is_stale = matches!(result, Err(SubmitError::StalePolicy));
     if is_stale && requests.submission.has_share_decisions {
-        reject_submitted(requests, loaded);
+        requests.reject_submitted(loaded);
     }
 
-    let first_outcome = requests.outcomes.list.len();
+    let first_outcome = requests.outcomes().len();
     requests.record_applied(result);
-    let new_outcomes = &requests.outcomes.list[first_outcome..];
+    let new_outcomes = &requests.outcomes()[first_outcome..];
     if new_outcomes.iter().any(lacks_capacity) {
         retry_without_full_limits(service, loaded, requests, first_outcome);
     }
@@ -315,10 +308,9 @@ fn retry_without_full_limits(
     let now = service.now();
     let view = ServiceView { loaded, pinned: &table.pin() };
     for index in 0..requests.len() {
-        if let ItemStage::Applied(outcome) = requests.items[index].stage
+        if let ItemStage::Applied(outcome) = *requests.item(index).stage()
             && outcome >= first_outcome
-            && let Outcome::Refused(Refusal::TableFull { limit, .. }) =
-                requests.outcomes.list[outcome]
+            && let Outcome::Refused(Refusal::TableFull { limit, .. }) = requests.outcomes()[outcome]
             && RefusedItem::new(requests, index)
                 .retry_without_full_limits(limit, view, now, service)
         {
@@ -340,17 +332,17 @@ impl Drop for PendingRequests {
 
         let mut releases = Vec::new();
         let mut awaited = Vec::new();
-        for (index, item) in self.requests.items.iter().enumerate() {
-            let Command::Check { id, .. } = self.requests.item(index).command() else { continue };
-            if id.is_some() && !item.is_tied_to_connection {
+        for item in self.requests.items() {
+            let Command::Check { id, .. } = item.command() else { continue };
+            if id.is_some() && !item.is_tied_to_connection() {
                 // The permit stays, because the client can retry the check and get the same permit.
                 continue;
             }
-            if let ItemStage::Applied(outcome) = item.stage {
-                releases.extend(release_command(&self.requests.outcomes.list[outcome], id));
+            if let ItemStage::Applied(outcome) = *item.stage() {
+                releases.extend(release_command(&self.requests.outcomes()[outcome], id));
             }
-            let charges = &self.requests.charges[item.charges.clone()];
-            if let ItemStage::Submitted(number) = item.stage
+            let charges = item.charges();
+            if let ItemStage::Submitted(number) = *item.stage()
                 && charges.iter().any(|charge| matches!(charge.quota, Quota::Concurrent(_)))
             {
                 awaited.push((number, id));
@@ -409,13 +401,18 @@ fn submit<F: FnMut() -> Now>(
         PathSelector::new(log, &service.state, view.pinned, version, log_health, earlier_reads);
     selector.refuses_billable = service.check.leave_state.refuses_billable();
 
+    if service.state.has_outstanding_shares() {
+        prefetch_shares(service, log, requests, view);
+    }
+
     let mut denied = 0;
     let mut deadline = None;
     let mut billing = BeforeSubmit::new(service.state.totals(), loaded, requests);
-    let (mut batch, mut readings) = requests.submission.begin_batch(clock);
+    let (mut batch, mut readings) = requests.submission.begin_batch();
+    requests.end_deadline_run();
 
     for index in 0..requests.len() {
-        if !matches!(requests.items[index].stage, ItemStage::New) {
+        if !matches!(requests.item(index).stage(), ItemStage::New) {
             continue;
         }
         if !billing.admit(requests.item(index), &batch) {
@@ -435,24 +432,25 @@ fn submit<F: FnMut() -> Now>(
             }
         };
 
-        requests.items[index].stage = match path {
-            Ok(LocalTable) => continue,
-            Ok(Share(allow)) => record_share_decision(requests, index, allow, &readings),
+        match path {
+            Ok(LocalTable) => {}
+            Ok(Share(decision)) => requests.record_share_decision(index, decision, &readings),
             Ok(DenialShortcut(decision)) => {
                 denied += 1;
-                record_decision(requests, decision, &readings)
+                requests.record_outcome(index, Outcome::Decided(decision), &readings);
             }
-            Ok(Unavailable(cause)) => ItemStage::Rejected(CheckError::Undecided(cause)),
+            Ok(Unavailable(cause)) => requests.item_mut(index).reject(CheckError::Undecided(cause)),
             Ok(Log(command)) => {
                 requests.record_before_state(index, view.pinned, clock);
-                requests.items[index].is_denied_by_table = selector.is_denied_by_table;
-                deadline = requests.items[index].deadline.into_iter().chain(deadline).min();
                 billing.prepare(requests, index, &command, clock.now(), &mut batch);
-                batch.push(command, requests.item(index).operands());
-                ItemStage::Submitted(batch.commands.len() - 1)
+                let item = requests.item(index);
+                deadline = item.deadline().into_iter().chain(deadline).min();
+                let number = batch.commands.len();
+                batch.push(command, item.operands());
+                requests.item_mut(index).submit(number, selector.is_denied_by_table);
             }
-            Err(error) => ItemStage::Rejected(error),
-        };
+            Err(error) => requests.item_mut(index).reject(error),
+        }
     }
 
     billing.finish(&mut batch);
@@ -466,20 +464,13 @@ fn submit<F: FnMut() -> Now>(
     (!batch.commands.is_empty()).then(|| log.submit(batch, version, left, flush_wait))
 }
 
-#[inline(always)]
-fn record_share_decision(
-    requests: &mut Requests,
-    index: usize,
-    decision: Decision,
-    readings: &[Reading],
-) -> ItemStage {
-    requests.items[index].is_from_share = true;
-    requests.submission.has_share_decisions = true;
-    record_decision(requests, decision, readings)
-}
-
-#[inline(always)]
-fn record_decision(requests: &mut Requests, decision: Decision, readings: &[Reading]) -> ItemStage {
-    requests.outcomes.push(Outcome::Decided(decision), readings);
-    ItemStage::Applied(requests.outcomes.list.len() - 1)
+/// Prefetches what share decisions read. Each load is a chain of cache misses, so issuing them
+/// together lets the CPU overlap them.
+fn prefetch_shares(core: &Core, log: &dyn Consensus, requests: &Requests, view: ServiceView<'_>) {
+    for charges in requests.items().map(|item| item.charges()) {
+        if core.state.has_outstanding_shares_for(charges) {
+            log.prefetch(charges, view.pinned);
+            charges.iter().for_each(|charge| view.pinned.prefetch(charge.key));
+        }
+    }
 }

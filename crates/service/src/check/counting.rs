@@ -1,7 +1,8 @@
 //! Records outcomes for operators: metrics, top offenders, the denial log, the audit log and
 //! webhook thresholds. Nothing here changes an outcome.
 //!
-//! Denials are logged at most once per second for each cause.
+//! Denials are logged at most once per second for each cause. A sample of checks and reports goes to
+//! `observe/activity/policy_coverage.rs`, which finds the limits and rules that never apply.
 
 use tollkeeper_engine::batch;
 use tollkeeper_engine::charge::{Amend, Charge, ChargeOn, Effect, LimitId};
@@ -10,36 +11,18 @@ use tollkeeper_engine::key::Key;
 use tollkeeper_engine::kinds::CounterStorage;
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::time::Now;
-use tollkeeper_platform::metrics::cells;
+use tollkeeper_platform::metrics::cells::{self, OutcomeLabel};
 use tollkeeper_policy::{
-    AttributeSlot, Handle, Limit, Request, ResolveError, Subject, UnusableAttribute,
+    AttributeSlot, Handle, Limit, ResolveError, Resolved, SampleKind, Subject, UnusableAttribute,
 };
 
-use crate::observe::activity::{OffenderRecorder, SampleSlot};
+use crate::observe::activity::{DueSample, OffenderRecorder, SampleSlot};
 use crate::observe::denial_log::{Cause, DueDenial};
 use crate::{CheckError, LoadedPolicy};
 
 use super::billing::booked_thresholds::{booked_reading, notify_on_settlement};
 use super::decide::Decider;
-use super::request::{AppliedCharges, Item, ItemView, Operation, WithRequest, describe_change};
-
-/// A reference to the request that produced a charge.
-#[derive(Clone, Copy)]
-struct ChargeSource<'a> {
-    with_request: WithRequest<'a>,
-    /// The charge's position among the charges of its check.
-    position: usize,
-}
-
-impl ChargeSource<'_> {
-    fn subject(self, handle: &Handle, charge: &Charge, loaded: &LoadedPolicy, now: Now) -> Subject {
-        let mut subject = Subject::default();
-        (self.with_request)(self.position, &mut |request| {
-            subject = handle.subject(charge, request, &loaded.context(now));
-        });
-        subject
-    }
-}
+use super::request::{ItemView, Operation, WithRequest, describe_change};
 
 /// A charge that caused a denial, or would have outside shadow mode.
 pub(super) struct DeniedCharge<'a> {
@@ -82,83 +65,117 @@ impl Decider {
     }
 
     /// Records the outcome at index `outcome`. Call this once per request.
+    #[inline(always)]
     pub(super) fn count(&mut self, item: ItemView<'_>, outcome: usize, loaded: &LoadedPolicy) {
-        let stored = item.stored();
-        let readings = item.requests.outcomes.readings(outcome);
-        let charges = &item.requests.charges[stored.charges.clone()];
-        let with_request = &|position, visit: &mut dyn FnMut(&Request<'_>)| {
-            item.with_request(Some(position), visit);
-        };
-
-        match (&stored.operation, &item.requests.outcomes.list[outcome]) {
-            (Operation::CheckOne { limit, .. }, batch::Outcome::Decided(decision)) => {
-                let Some(handle) = item.handle(loaded) else { return };
-                if charges.len() != 1 || readings.len() != 1 {
-                    return;
-                }
-                let with_request = &|_, visit: &mut dyn FnMut(&Request<'_>)| {
-                    item.with_all_parts(handle, &mut |part| visit(&part.request));
-                };
-                self.count_check(item, handle, item_label(stored, decision.verdict), loaded);
-                if stored.is_from_share {
-                    self.cells.share_decisions(handle.api_number()).add(1);
-                }
-
-                let applied_charges = AppliedCharges { handle, charges, readings, with_request };
-                self.count_charges(applied_charges, &[*limit], decision, loaded);
-            }
+        match (item.operation(), item.engine_outcome(outcome)) {
             (
                 Operation::Check { resolved: Some(resolved), intent, .. },
                 batch::Outcome::Decided(decision),
             ) if intent.charges() => {
-                let Some(handle) = item.handle(loaded) else { return };
-                let label = match decision.verdict {
-                    Verdict::Allow if resolved.unmatched => cells::OutcomeLabel::Unmatched,
-                    verdict => item_label(stored, verdict),
-                };
-                self.count_check(item, handle, label, loaded);
-                if stored.is_from_share {
-                    self.cells.share_decisions(handle.api_number()).add(1);
-                }
-                if let Some(rule) = resolved.rule {
-                    self.count_rule(item, handle, rule, decision, loaded);
-                }
-
-                let applied_charges = AppliedCharges { handle, charges, readings, with_request };
-                let limits = &item.requests.limits[resolved.limits()];
-                self.count_charges(applied_charges, limits, decision, loaded);
-
-                if let Some(unusable) = resolved.unusable_attribute {
-                    self.count_shadow_unusable(item, handle, unusable, decision.now, loaded);
+                if let Some(handle) = item.handle(loaded) {
+                    self.count_decision(item, handle, resolved, decision, loaded);
                 }
             }
+            _ => self.count_uncommon(item, outcome, loaded),
+        }
+    }
+
+    #[inline(always)]
+    fn count_decision(
+        &mut self,
+        item: ItemView<'_>,
+        handle: &Handle,
+        resolved: &Resolved,
+        decision: &Decision,
+        loaded: &LoadedPolicy,
+    ) {
+        let label = match decision.verdict {
+            Verdict::Deny => OutcomeLabel::Deny,
+            Verdict::Allow if resolved.unmatched => OutcomeLabel::Unmatched,
+            // A local fallback allow is not exact.
+            Verdict::Allow if item.has_fallen_back() => OutcomeLabel::Unavailable,
+            Verdict::Allow => OutcomeLabel::Allow,
+        };
+        self.count_check(item, handle, label, loaded);
+        if item.is_from_share() {
+            self.cells.share_decisions(handle.api_number()).add(1);
+        }
+        if let Some(rule) = resolved.rule {
+            self.count_rule(item, handle, rule, decision, loaded);
+        }
+        self.count_charges(item, handle, decision, loaded);
+        if let Some(unusable) = resolved.unusable_attribute {
+            self.count_shadow_unusable(item, handle, unusable, decision.now, loaded);
+        }
+    }
+
+    #[inline(never)]
+    fn count_uncommon(&mut self, item: ItemView<'_>, outcome: usize, loaded: &LoadedPolicy) {
+        match (item.operation(), item.engine_outcome(outcome)) {
             (Operation::Check { .. }, batch::Outcome::Replayed(_)) => {
                 if let Some(handle) = item.handle(loaded) {
-                    self.count_check(item, handle, cells::OutcomeLabel::Allow, loaded);
+                    self.count_check(item, handle, OutcomeLabel::Allow, loaded);
                 }
             }
             (Operation::Amend { amend: Amend::AddCost, .. }, batch::Outcome::Amended(_)) => {
-                self.count_report(item, readings, loaded);
+                self.count_report(item, item.readings(), loaded);
             }
-            (Operation::UpdateReservation, _)
-                if let Some(receipt) = item.requests.outcomes.receipt(outcome) =>
-            {
+            (Operation::UpdateReservation, _) if let Some(receipt) = item.receipt() => {
                 notify_on_settlement(&self.service, self.service.webhook_events(), receipt, loaded);
             }
-            (_, batch::Outcome::Amended(_)) => {
-                self.log_change(item, Some(outcome), loaded);
-            }
+            (_, batch::Outcome::Amended(_)) => self.log_change(item, Some(outcome), loaded),
             (Operation::CheckInline(intent), batch::Outcome::Decided(decision))
                 if intent.charges() =>
             {
-                self.count_inline(charges, readings, decision);
+                self.count_inline(item.charges(), item.readings(), decision);
             }
             _ => {}
         }
     }
 
+    /// Counts a check's outcome, and samples the check if a sample is due.
+    #[inline(always)]
+    pub(super) fn count_check(
+        &mut self,
+        item: ItemView<'_>,
+        handle: &Handle,
+        outcome: OutcomeLabel,
+        loaded: &LoadedPolicy,
+    ) {
+        if self.cells.record_check(handle.api_number(), outcome) {
+            self.sample_coverage(item, handle, Some(outcome), loaded);
+        }
+    }
+
+    /// Passes an item to policy coverage. `outcome` is `None` for a report.
+    #[cold]
+    #[inline(never)]
+    fn sample_coverage(
+        &mut self,
+        item: ItemView<'_>,
+        handle: &Handle,
+        outcome: Option<OutcomeLabel>,
+        loaded: &LoadedPolicy,
+    ) {
+        let Self { service, cells: worker, scratch, .. } = self;
+        let (sample_kind, cell) = match outcome {
+            Some(outcome) => (SampleKind::Check, worker.checks(handle.api_number(), outcome)),
+            None => (SampleKind::Report, worker.sampled_reports(handle.api_number())),
+        };
+
+        let due = DueSample { policy: &loaded.policy, handle, sample_kind, worker, cell };
+        service.sampler().sample(&due, &mut |policy_coverage| {
+            // Only overrides depend on the time here.
+            let now = loaded.has_overrides().then(|| service.now());
+            let context = loaded.context(now.unwrap_or_default());
+            item.with_all_parts(&mut |part| {
+                policy_coverage.observe(handle, part, sample_kind, &context, scratch)
+            });
+        });
+    }
+
     /// Counts and logs a check with an unusable attribute for a limit in shadow mode.
-    #[inline]
+    #[cold]
     fn count_shadow_unusable(
         &mut self,
         item: ItemView<'_>,
@@ -177,10 +194,7 @@ impl Decider {
 
     #[inline]
     fn count_report(&mut self, item: ItemView<'_>, readings: &[Reading], loaded: &LoadedPolicy) {
-        let charges = item.operands().charges;
-        let with_request = &|position, visit: &mut dyn FnMut(&Request<'_>)| {
-            item.with_request(Some(position), visit);
-        };
+        let charges = item.charges();
         for charge in charges {
             // Count a chain's units once, on its first limit.
             if charge.on.chain_position().is_none_or(|chain_position| chain_position.rank == 0) {
@@ -188,7 +202,7 @@ impl Decider {
             }
             // Local fallback and the Raft log both reset the fallback counter themselves.
             if charge.on == ChargeOn::Clear
-                && item.stored().fallback_cause.is_none()
+                && !item.has_fallen_back()
                 && !self.service.is_in_cluster()
             {
                 self.service.local_fallback().reset_counters(core::slice::from_ref(charge));
@@ -197,7 +211,7 @@ impl Decider {
 
         let Some(handle) = item.handle(loaded) else { return };
         if self.cells.sampled_reports(handle.api_number()).increment() {
-            self.sample_item(item, None, loaded);
+            self.sample_coverage(item, handle, None, loaded);
         }
 
         let now = item.log_position().map_or_else(|| self.service.now(), |at| at.now);
@@ -212,11 +226,10 @@ impl Decider {
             .iter()
             .enumerate()
             .filter(|(_, charge)| has_all || charge.quota.storage() != CounterStorage::None);
-        for ((position, charge), reading) in read.zip(readings) {
+        for ((position, _), reading) in read.zip(readings) {
             // A report is never denied.
             let reading = Reading { fits: true, ..*reading };
-            let source = ChargeSource { with_request, position };
-            self.record_subject(handle, charge, &reading, source, loaded, now);
+            self.record_subject(item, handle, position, &reading, loaded, now);
         }
     }
 
@@ -242,14 +255,15 @@ impl Decider {
     #[inline(never)]
     fn record_subject(
         &mut self,
+        item: ItemView<'_>,
         handle: &Handle,
-        charge: &Charge,
+        position: usize,
         reading: &Reading,
-        source: ChargeSource<'_>,
         loaded: &LoadedPolicy,
         now: Now,
     ) {
-        let subject = || source.subject(handle, charge, loaded, now);
+        let charge = &item.charges()[position];
+        let subject = || subject_of(item, handle, position, loaded, now);
 
         if OffenderRecorder::is_notable(reading) && !reading.is_on_standby() {
             self.offenders.record(charge, reading, &subject);
@@ -272,20 +286,14 @@ impl Decider {
     /// because it would always be the busiest.
     #[cold]
     #[inline(never)]
-    fn sample_keys(
-        &self,
-        handle: &Handle,
-        charges: &[Charge],
-        with_request: WithRequest<'_>,
-        loaded: &LoadedPolicy,
-        now: Now,
-    ) {
+    fn sample_keys(&self, item: ItemView<'_>, handle: &Handle, loaded: &LoadedPolicy, now: Now) {
+        let charges = item.charges();
         let mut keyed = charges.iter().enumerate().filter(|(_, charge)| {
             charge.quota.kind() != Kind::Cap
                 && handle.limit(charge.limit).is_some_and(|limit| !limit.keys.names().is_empty())
         });
-        self.offenders.record_sample(&mut keyed, &|position, charge| {
-            ChargeSource { with_request, position }.subject(handle, charge, loaded, now)
+        self.offenders.record_sample(&mut keyed, &|position, _| {
+            subject_of(item, handle, position, loaded, now)
         });
     }
 
@@ -303,81 +311,81 @@ impl Decider {
         }
     }
 
-    /// Records the result of each charge of a check. Logs the limit that denied the check, and the
-    /// shadow limits that would have.
-    ///
-    /// `limits` holds the index of each charge's limit in the handle.
+    /// Records the result of each charge of a check.
     #[inline(always)]
-    pub(super) fn count_charges(
+    fn count_charges(
         &mut self,
-        applied_charges: AppliedCharges<'_>,
-        limits: &[u16],
+        item: ItemView<'_>,
+        handle: &Handle,
         decision: &Decision,
         loaded: &LoadedPolicy,
     ) {
-        let AppliedCharges { handle, charges, readings, with_request } = applied_charges;
-        let Decision { verdict, binding, now, .. } = *decision;
         if self.offenders.is_sample_due() {
-            self.sample_keys(handle, charges, with_request, loaded, now);
+            self.sample_keys(item, handle, loaded, decision.now);
         }
 
-        for (position, (charge, reading)) in charges.iter().zip(readings).enumerate() {
+        let verdict = decision.verdict;
+        for (position, (charge, reading)) in item.charges().iter().zip(item.readings()).enumerate()
+        {
             if OffenderRecorder::is_notable(reading) || handle.limits().has_notifications() {
-                // Copy here, so that only this branch needs the reading in memory.
-                let reading = *reading;
-                let source = ChargeSource { with_request, position };
-                self.record_subject(handle, charge, &reading, source, loaded, now);
+                self.record_subject(item, handle, position, reading, loaded, decision.now);
             }
 
             let cells = self.cells.limit(charge.limit.0);
             if let Some(slot) = loaded.outcome_sample.slot(charge.limit, charge.key) {
                 record_sampled_key(slot, reading.fits, reading.effect, verdict, cells);
             }
-            let cause = match (reading.fits, reading.effect) {
+            match (reading.fits, reading.effect) {
                 (_, Effect::Standby) => continue,
                 (true, _) if verdict == Verdict::Allow => {
                     cells.allow.add(1);
                     cells.units.add(charge.paid_units(reading));
                     continue;
                 }
-                (true, _) => {
-                    cells.denied_elsewhere.add(1);
-                    // A limit that the denied request itself drained can be the binding one, which
-                    // the response names.
-                    if binding != Some(position) {
-                        continue;
-                    }
-                    Cause::Limit(charge.limit)
-                }
-                (false, Effect::Enforce) => {
-                    cells.deny.add(1);
-                    if binding != Some(position) {
-                        continue;
-                    }
-                    Cause::Limit(charge.limit)
-                }
+                (true, _) => cells.denied_elsewhere.add(1),
+                (false, Effect::Enforce) => cells.deny.add(1),
                 (false, Effect::Shadow) => {
                     cells.shadow_deny.add(1);
-                    Cause::Shadow(charge.limit)
+                    let cause = Cause::Shadow(charge.limit);
+                    self.log_denial(item, handle, position, cause, loaded, decision.now);
+                    continue;
                 }
-            };
-
-            if !self.record_repeat_denial(cause, charge.key, loaded, now)
-                && let Some(limit) =
-                    limits.get(position).and_then(|index| handle.limits().get(usize::from(*index)))
-            {
-                let denied =
-                    DeniedCharge { handle, limit, key: charge.key, with_request, position };
-                self.record_denial(cause, &denied, loaded, now);
             }
-
-            let denials = self.service.denials();
-            if denials.should_log(cause, now.time) {
-                let due = DueDenial { cause, index: limits.get(position).copied(), missing: None };
-                with_request(position, &mut |request| {
-                    denials.log_denial(handle, due, loaded, request);
-                });
+            // The response names the binding limit, even if the denied request itself drained it.
+            if decision.binding == Some(position) {
+                let cause = Cause::Limit(charge.limit);
+                self.log_denial(item, handle, position, cause, loaded, decision.now);
             }
+        }
+    }
+
+    /// Records in the history and the log that the charge at `position` denied a check, or would
+    /// have outside shadow mode.
+    #[inline(never)]
+    fn log_denial(
+        &mut self,
+        item: ItemView<'_>,
+        handle: &Handle,
+        position: usize,
+        cause: Cause,
+        loaded: &LoadedPolicy,
+        now: Now,
+    ) {
+        let key = item.charges()[position].key;
+        let index = || item.limits().get(position).copied();
+        let with_request: WithRequest<'_> =
+            &|position, visit| item.with_request(Some(position), visit);
+        if !self.record_repeat_denial(cause, key, loaded, now)
+            && let Some(limit) = index().and_then(|index| handle.limits().get(usize::from(index)))
+        {
+            let denied = DeniedCharge { handle, limit, key, with_request, position };
+            self.record_denial(cause, &denied, loaded, now);
+        }
+
+        let denials = self.service.denials();
+        if denials.should_log(cause, now.time) {
+            let due = DueDenial { cause, index: index(), missing: None };
+            with_request(position, &mut |request| denials.log_denial(handle, due, loaded, request));
         }
     }
 
@@ -459,20 +467,15 @@ fn record_sampled_key(
     slot.record(is_denied, cells.allow.count() + cells.deny.count() + cells.shadow_deny.count());
 }
 
-/// Returns the metric label of a decided request. A local fallback allow is not exact, so it counts
-/// as `Unavailable`.
-#[inline]
-fn item_label(item: &Item, verdict: Verdict) -> cells::OutcomeLabel {
-    match verdict {
-        Verdict::Allow if item.fallback_cause.is_some() => cells::OutcomeLabel::Unavailable,
-        _ => verdict_label(verdict),
-    }
-}
-
-#[inline]
-pub(super) fn verdict_label(verdict: Verdict) -> cells::OutcomeLabel {
-    match verdict {
-        Verdict::Allow => cells::OutcomeLabel::Allow,
-        Verdict::Deny => cells::OutcomeLabel::Deny,
-    }
+/// Describes the customer of the item's charge at `position`.
+fn subject_of(
+    item: ItemView<'_>,
+    handle: &Handle,
+    position: usize,
+    loaded: &LoadedPolicy,
+    now: Now,
+) -> Subject {
+    item.with_request(Some(position), |request| {
+        handle.subject(&item.charges()[position], request, &loaded.context(now))
+    })
 }

@@ -5,18 +5,19 @@
 //! nothing, such as peeks and requests that a rule decides. See `decision_path.rs` for the other
 //! paths.
 
+use core::ops::Range;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tollkeeper_engine::batch::{self, CommandDetails, SubmitError};
+use tollkeeper_engine::batch::{self, Command, CommandDetails, Operands, SubmitError};
 use tollkeeper_engine::charge::Amend;
 use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::growth_budget::GrowthBudget;
 use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::time::Now;
 use tollkeeper_platform::metrics::cells::{self, Protocol, WorkerCells};
-use tollkeeper_policy::{OperatorChange, Scratch, SetCounter, SetCounters};
+use tollkeeper_policy::{OperatorChange, Resolved, Scratch, SetCounter, SetCounters};
 
 use crate::observe::activity::OffenderRecorder;
 use crate::observe::denial_spans::DenialRecorder;
@@ -24,8 +25,7 @@ use crate::{CheckError, LoadedPolicy, Service, TokenValidity};
 
 use super::billing::after_outcome;
 use super::billing::mode_gaps::record_unbilled_gaps;
-use super::billing::names::{is_for_account, lacks_name, needs_account_priority};
-use super::decision_path::uses_local_table;
+use super::billing::names::is_for_account;
 use super::local_fallback::Fallback;
 use super::memory_gate::MemoryGate;
 use super::new_keys::decide_new_key_item;
@@ -58,49 +58,20 @@ impl Decider {
         }
     }
 
-    /// Resolves a request into charges, and prefetches their counters.
+    /// Resolves a request into charges.
     ///
     /// # Errors
     ///
     /// Fails if the request does not fit the policy. The error is also stored as the request's
     /// outcome.
+    #[inline(never)]
     pub fn resolve(
         &mut self,
         requests: &mut Requests,
         index: usize,
-        view: ServiceView<'_>,
+        loaded: &LoadedPolicy,
     ) -> Result<(), CheckError> {
-        let service = &self.service;
-        requests.resolve(index, view, &mut self.scratch, || service.now())?;
-        self.prefetch(requests, index, view);
-        Ok(())
-    }
-
-    /// Prefetches a request's counters, and the data that a share decision reads. Each load is a
-    /// chain of cache misses, so issuing them together lets the CPU overlap them.
-    ///
-    /// A request that goes through the log is skipped, because another thread applies it.
-    #[inline(always)]
-    pub fn prefetch(&self, requests: &Requests, index: usize, view: ServiceView<'_>) {
-        let Some(item) = requests.items.get(index) else { return };
-        let charges = &requests.charges[item.charges.clone()];
-        if let Some(log) = self.service.log() {
-            if !self.service.state.has_outstanding_shares_for(charges) {
-                return;
-            }
-            log.prefetch(charges, view.pinned);
-        }
-        for charge in charges {
-            view.pinned.prefetch(charge.key);
-        }
-    }
-
-    /// Publishes the buffered offenders and denials. Call this after deciding the requests of a
-    /// socket read.
-    #[inline]
-    pub fn end_batch(&mut self) {
-        self.offenders.end_batch();
-        self.denial_spans.end_batch();
+        requests.resolve(index, loaded, &mut self.scratch, || self.service.now())
     }
 
     /// Returns how long to delay the response to an authentication attempt. Also counts invalid
@@ -116,69 +87,65 @@ impl Decider {
         Duration::from_nanos(service.check.auth_throttle.delay(client, token, now).get())
     }
 
-    /// Finishes the request at `index`. Does nothing if the request is already finished.
+    /// Finishes the requests at `indexes` in order, except for those that are already finished.
+    #[inline(never)]
     pub fn decide<F: FnMut() -> Now>(
+        &mut self,
+        requests: &mut Requests,
+        indexes: Range<usize>,
+        view: ServiceView<'_>,
+        clock: &mut DecisionClock<F>,
+    ) {
+        // In a cluster, another thread has applied the requests.
+        if !self.service.is_in_cluster() {
+            view.pinned.prefetch_all(requests.charges(), clock.now());
+            self.service.state.totals().prefetch_totals(requests.charges());
+        }
+        for index in indexes {
+            while let Err(error) = self.decide_one(requests, index, view, clock)
+                && self.handle_undecided(requests, index, view, error, clock.now())
+            {}
+        }
+    }
+
+    /// Publishes the buffered offenders and denials. Call this after deciding the requests of a
+    /// socket read.
+    #[inline]
+    pub fn end_batch(&mut self) {
+        self.offenders.end_batch();
+        self.denial_spans.end_batch();
+    }
+
+    /// Finishes a request, or returns why it has no exact decision.
+    #[inline(always)]
+    fn decide_one<F: FnMut() -> Now>(
         &mut self,
         requests: &mut Requests,
         index: usize,
         view: ServiceView<'_>,
         clock: &mut DecisionClock<F>,
-    ) {
-        let Some(item) = requests.items.get(index) else { return };
-        let applied = match item.stage {
-            ItemStage::Counted(_) | ItemStage::FailedOpen(_) | ItemStage::Failed(_) => return,
-            ItemStage::Rejected(error) => Err(error),
-            ItemStage::Applied(outcome) => Ok(outcome),
+    ) -> Result<(), CheckError> {
+        let outcome = match *requests.item(index).stage() {
+            ItemStage::New => self.apply(requests, index, view, clock)?,
+            ItemStage::Applied(outcome) => outcome,
+            ItemStage::Rejected(error) => return Err(error),
             // This stage remains only if the caller did not wait for the log.
-            ItemStage::Submitted(_) => Err(CheckError::Undecided(SubmitError::UnknownOutcome)),
-            // Refresh the clock, because the process may have been paused since the request
-            // arrived.
-            ItemStage::New
-                if item.deadline.is_some_and(|deadline| clock.refresh().time >= deadline) =>
-            {
-                Err(CheckError::Undecided(SubmitError::DeadlineExceeded))
+            ItemStage::Submitted(_) => {
+                return Err(CheckError::Undecided(SubmitError::UnknownOutcome));
             }
-            // The request was to follow a batch that the log did not decide in time.
-            ItemStage::New if !uses_local_table(self.service.log(), item) => {
-                Err(CheckError::Undecided(SubmitError::SlowLog))
+            ItemStage::Counted(_) | ItemStage::FailedOpen(_) | ItemStage::Failed(_) => {
+                return Ok(());
             }
-            ItemStage::New => self.apply(requests, index, view, clock),
         };
-        let applied = applied.and_then(|outcome| match requests.outcomes.list[outcome] {
-            batch::Outcome::Refused(refusal) => Err(CheckError::Refused(refusal)),
-            _ => Ok(outcome),
-        });
-
-        match applied {
-            Ok(outcome) => {
-                requests.items[index].stage = ItemStage::Counted(outcome);
-                requests.mark_zero_cost_allowed(view.loaded, index, outcome);
-                if requests.has_fallback_charges(index) {
-                    self.service.local_fallback().finish_without_capacity(
-                        requests,
-                        index,
-                        clock.now(),
-                    );
-                }
-                self.count(requests.item(index), outcome, view.loaded);
-                if self.service.state.totals().is_in_use() {
-                    let item = requests.item(index);
-                    after_outcome(&self.service, &mut self.scratch, item, outcome, view.loaded);
-                }
-                // This step comes last, because only the response may depend on it.
-                if requests.is_denied(outcome) && view.loaded.has_overrides() {
-                    requests.add_block_retry_times(view.loaded, index, outcome, &mut self.scratch);
-                }
-            }
-            Err(error) => {
-                if self.handle_undecided(requests, index, view, error, clock.now()) {
-                    self.decide(requests, index, view, clock);
-                }
-            }
+        if let batch::Outcome::Refused(refusal) = requests.outcomes()[outcome] {
+            return Err(CheckError::Refused(refusal));
         }
+        self.record(requests, index, outcome, view.loaded, clock);
+        Ok(())
     }
 
-    /// Applies a request to this node's state, and returns the index of its outcome.
+    /// Applies a new request to this node's state, and returns the index of its outcome.
+    #[inline(always)]
     fn apply<F: FnMut() -> Now>(
         &mut self,
         requests: &mut Requests,
@@ -186,66 +153,116 @@ impl Decider {
         view: ServiceView<'_>,
         clock: &mut DecisionClock<F>,
     ) -> Result<usize, CheckError> {
+        if requests.has_expired(index, clock) {
+            return Err(CheckError::Undecided(SubmitError::DeadlineExceeded));
+        }
+        let item = requests.item(index);
+        if self.service.is_in_cluster() && item.changes_state() {
+            // The request was to follow a batch that the log did not decide in time.
+            return Err(CheckError::Undecided(SubmitError::SlowLog));
+        }
+
+        if let Operation::Check { resolved: Some(Resolved { rule: None, .. }), intent, .. } =
+            item.operation()
+            && intent.charges()
+            && !item.has_step()
+        {
+            let operands = Operands { charges: item.charges(), ..Operands::default() };
+            let command =
+                Command::Check { charges: operands.charges.len() as u16, id: intent.id() };
+            let state = &self.service.state;
+            self.memory_gate.admit(state, item, view, clock, &mut self.details.growth_budget)?;
+            let outcome = state.apply(command, operands, view.pinned, clock, &mut self.details);
+            return Ok(requests.record_details(index, outcome, &mut self.details));
+        }
+        let outcome = self.apply_uncommon(requests, index, view, clock)?;
+        Ok(requests.record_details(index, outcome, &mut self.details))
+    }
+
+    /// Applies any request but a check that the policy's limits decide and charge.
+    #[inline(never)]
+    fn apply_uncommon<F: FnMut() -> Now>(
+        &mut self,
+        requests: &mut Requests,
+        index: usize,
+        view: ServiceView<'_>,
+        clock: &mut DecisionClock<F>,
+    ) -> Result<batch::Outcome, CheckError> {
         if requests.item(index).owner(&self.service.state, view) == Owner::OtherApi {
             return Err(CheckError::OtherApi);
         }
         requests.record_before_state(index, view.pinned, clock);
-        let outcome = match requests.items[index].operation {
+
+        let item = requests.item(index);
+        let readings = &mut self.details.readings;
+        match *item.operation() {
             Operation::Check { resolved: Some(ref resolved), .. } if resolved.rule.is_some() => {
-                self.details.readings.clear();
-                let handle = requests.item(index).handle(view.loaded);
-                let rule_decision =
+                readings.clear();
+                let handle = item.handle(view.loaded);
+                let decision =
                     handle.and_then(|handle| handle.rules().decision(resolved, clock.now()));
-                batch::Outcome::Decided(
-                    rule_decision.ok_or(CheckError::Undecided(SubmitError::StalePolicy))?,
-                )
+                decision
+                    .map(batch::Outcome::Decided)
+                    .ok_or(CheckError::Undecided(SubmitError::StalePolicy))
             }
             Operation::Check { intent: Intent::Peek, .. }
             | Operation::CheckInline(Intent::Peek) => {
-                let charges = requests.item(index).operands().charges;
-                let peeked = self.service.state.peek(
-                    charges,
-                    view.pinned,
-                    clock,
-                    &mut self.details.readings,
-                );
-                batch::Outcome::Decided(peeked.map_err(CheckError::Refused)?)
+                let peeked = self.service.state.peek(item.charges(), view.pinned, clock, readings);
+                peeked.map(batch::Outcome::Decided).map_err(CheckError::Refused)
             }
             Operation::Amend { amend: Amend::Set(used), .. }
             | Operation::AmendInline(Amend::Set(used), _) => {
-                self.set_counters(requests, index, view, clock, used)?
+                self.set_counters(requests, index, view, clock, used)
             }
             _ => {
-                let command = requests.item(index).command();
-                let operands = requests.item(index).operands();
                 let state = &self.service.state;
                 self.memory_gate.admit(
                     state,
-                    command,
-                    operands,
-                    view.pinned,
-                    clock.now(),
-                    || {
-                        lacks_name(requests.item(index), view.loaded, state.totals())
-                            && is_for_account(requests.item(index), view.loaded)
-                    },
+                    item,
+                    view,
+                    clock,
+                    &mut self.details.growth_budget,
                 )?;
-
-                self.details.growth_budget = self.memory_gate.growth_budget;
-                if needs_account_priority(
-                    requests.item(index),
-                    view.loaded,
-                    state.totals(),
-                    &self.memory_gate.growth_budget,
-                ) {
-                    self.details.growth_budget.is_for_account = true;
-                }
-                state.apply(command, operands, view.pinned, clock, &mut self.details)
+                Ok(state.apply(
+                    item.command(),
+                    item.operands(),
+                    view.pinned,
+                    clock,
+                    &mut self.details,
+                ))
             }
-        };
+        }
+    }
 
-        requests.outcomes.push_applied(outcome, &mut self.details);
-        Ok(requests.outcomes.list.len() - 1)
+    /// Finishes a request with the outcome at index `outcome`, and records the outcome for operators
+    /// and for billing.
+    #[inline(always)]
+    fn record<F: FnMut() -> Now>(
+        &mut self,
+        requests: &mut Requests,
+        index: usize,
+        outcome: usize,
+        loaded: &LoadedPolicy,
+        clock: &DecisionClock<F>,
+    ) {
+        let item = requests.item_mut(index);
+        item.finish(outcome);
+        if item.resolved().is_some_and(|resolved| resolved.has_zero_cost) {
+            requests.mark_zero_cost_allowed(loaded, index, outcome);
+        }
+        if requests.has_fallback_charges(index) {
+            self.service.local_fallback().finish_without_capacity(requests, index, clock.now());
+        }
+
+        let item = requests.item(index);
+        self.count(item, outcome, loaded);
+        if self.service.state.totals().is_in_use() {
+            after_outcome(&self.service, &mut self.scratch, item, outcome, loaded);
+        }
+        // This step comes last, because only the response may depend on it.
+        if loaded.has_overrides() && requests.is_denied(outcome) {
+            requests.add_block_retry_times(loaded, index, outcome, &mut self.scratch);
+        }
     }
 
     /// Sets a request's counters to `used`, and queues the change to be saved.
@@ -269,10 +286,10 @@ impl Decider {
             lock => lock.map_err(CheckError::TooManyChanges)?,
         };
 
-        let command = requests.item(index).command();
-        let operands = requests.item(index).operands();
+        let item = requests.item(index);
+        let (command, operands) = (item.command(), item.operands());
         self.service.local_fallback().reset_counters(operands.charges);
-        self.memory_gate.admit(state, command, operands, view.pinned, clock.now(), || false)?;
+        self.memory_gate.check_headroom(state, item, view.pinned, clock, || false)?;
         let outcome = state.apply(command, operands, view.pinned, clock, &mut self.details);
 
         if let Some(mut lock) = lock
@@ -286,14 +303,14 @@ impl Decider {
             let counters: Vec<SetCounter> = counters.collect();
             if !counters.is_empty() {
                 let set = SetCounters { now: clock.now(), used, id, counters };
-                requests.changes.pending_save = Some(lock.push(OperatorChange::SetCounters(set)));
+                requests.set_pending_save(lock.push(OperatorChange::SetCounters(set)));
             }
         }
         Ok(outcome)
     }
 
-    /// Handles a request that got no exact decision. Returns `true` if the request must go through
-    /// `decide` again, because it now has a local fallback outcome or continues without a full
+    /// Handles a request that got no exact decision. Returns `true` if the request must be
+    /// decided again, because it now has a local fallback outcome or continues without a full
     /// limit.
     #[cold]
     fn handle_undecided(
@@ -321,7 +338,7 @@ impl Decider {
             let item = requests.item(index);
             let is_for_account = is_for_account(item, loaded);
             let budget = GrowthBudget { is_for_account, ..self.memory_gate.growth_budget };
-            let charges = item.operands().charges;
+            let charges = item.charges();
             service.state.record_refusal(item.command(), charges, refusal, now, &budget);
             if RefusedItem::new(requests, index)
                 .retry_without_full_limits(limit, view, now, service)
@@ -330,14 +347,14 @@ impl Decider {
             }
         }
 
-        requests.items[index].stage = ItemStage::Rejected(error);
+        requests.item_mut(index).reject(error);
         let (fallback, request) =
             service.local_fallback().handle_unavailable(requests, index, view, error, now);
         if let Some(request) = request {
             service.deferred_writes().reconcile_unsubmitted(request, error, now);
         }
 
-        let stage = match fallback {
+        match fallback {
             Fallback::Local => return true,
             Fallback::FailOpen => {
                 record_unbilled_gaps(
@@ -346,11 +363,10 @@ impl Decider {
                     loaded,
                     &mut self.scratch,
                 );
-                ItemStage::FailedOpen(error)
+                requests.item_mut(index).fail_open(error);
             }
-            Fallback::Fail(error) => ItemStage::Failed(error),
-        };
-        requests.items[index].stage = stage;
+            Fallback::Fail(error) => requests.item_mut(index).fail(error),
+        }
 
         if requests.has_fallback_charges(index) {
             service.local_fallback().finish_without_capacity(requests, index, now);
@@ -373,13 +389,11 @@ impl Decider {
         loaded: &LoadedPolicy,
     ) {
         let Some(handle) = requests.item(index).handle(loaded) else { return };
-        match requests.items[index].operation {
+        match requests.item(index).operation() {
             Operation::Amend { amend: Amend::AddCost, .. } => {
                 self.count_unusable_attribute(requests.item(index), handle, &error, now, loaded);
             }
-            Operation::Check { .. } | Operation::CheckOne { .. }
-                if requests.item(index).is_charging() =>
-            {
+            Operation::Check { .. } if requests.item(index).is_charging() => {
                 let lacks_attribute = self.count_unusable_attribute(
                     requests.item(index),
                     handle,

@@ -29,7 +29,7 @@ use crate::Consensus;
 
 use super::denial_shortcut::{ChargedKeys, EarlierReads};
 use super::error::CheckError;
-use super::request::{Attempt, Intent, Item, Operation, Requests};
+use super::request::{Attempt, Item, Operation, Requests};
 
 #[derive(Debug)]
 pub(super) enum DecisionPath {
@@ -111,29 +111,25 @@ impl<'a> PathSelector<'a> {
     #[inline(always)]
     pub(super) fn select<F: FnMut() -> Now>(
         &mut self,
-        requests: &Requests,
+        requests: &mut Requests,
         index: usize,
         clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<DecisionPath, CheckError> {
-        let item = &requests.items[index];
-        if self.refuses_billable && requests.item(index).affects_totals(self.state.totals()) {
+        let is_late = requests.has_expired(index, clock);
+        let item = requests.item(index);
+        if self.refuses_billable && item.affects_totals(self.state.totals()) {
             return Err(CheckError::Undecided(SubmitError::Stopping));
         }
-        if uses_local_table(Some(self.log), item) {
+        if !item.changes_state() {
             return Ok(DecisionPath::LocalTable);
         }
 
-        let charges = &requests.charges[item.charges.clone()];
-        let command = requests.item(index).command();
+        let charges = item.charges();
+        let command = item.command();
         let has_shares = self.state.has_outstanding_shares_for(charges);
-        if let Some(deadline) = item.deadline {
-            // A share decision charges at once, so it must notice a pause of the process within
-            // this batch. For the log, the deadline is tested again when the batch is submitted.
-            let now = if has_shares { clock.refresh() } else { clock.now() };
-            if now.time >= deadline {
-                return Err(CheckError::Undecided(SubmitError::DeadlineExceeded));
-            }
+        if is_late {
+            return Err(CheckError::Undecided(SubmitError::DeadlineExceeded));
         }
         if charges.len() > CHARGES_MAX {
             // Refuse here, because no node could apply such a command.
@@ -141,7 +137,7 @@ impl<'a> PathSelector<'a> {
         }
 
         let is_check_needing_no_id =
-            matches!(command, Command::Check { id, .. } if id.is_none() || item.is_id_optional);
+            matches!(command, Command::Check { id, .. } if id.is_none() || item.is_id_optional());
         if has_shares
             && self.has_only_checks
             && !self.needs_name
@@ -165,7 +161,7 @@ impl<'a> PathSelector<'a> {
         }
 
         if self.log_health != LogHealth::Healthy
-            && let Some(cause) = log_bypass_reason(self.log_health, item, charges)
+            && let Some(cause) = log_bypass_reason(self.log_health, &item, charges)
         {
             return Ok(DecisionPath::Unavailable(cause));
         }
@@ -192,8 +188,8 @@ impl<'a> PathSelector<'a> {
         readings: &[Reading],
         now: Now,
     ) -> bool {
-        let range = requests.items[index].charges.clone();
-        let charges = &requests.charges[range.clone()];
+        let item = requests.item(index);
+        let charges = item.charges();
         // A bucket with a new quota must go through the log once. Until then it refills at the old
         // rate.
         if charges.iter().any(|charge| self.pinned.would_convert(charge, now))
@@ -204,7 +200,7 @@ impl<'a> PathSelector<'a> {
 
         self.expects_denials = true;
         let lookahead = self.lookahead.get_or_insert_default();
-        self.pinned.look_ahead(&requests.charges, range.end + 1, lookahead, now);
+        self.pinned.look_ahead(requests.charges(), item.charges_end() + 1, lookahead, now);
         if !self.has_logged && self.earlier_reads.pending.is_none() {
             return true;
         }
@@ -231,41 +227,15 @@ fn log_bypass_reason(
     let has_retroactive_cost =
         charges.iter().any(|charge| charge.on.is_retroactive() && charge.cost > 0);
     let is_stalled = matches!(log_health, LogHealth::Stalled(_));
-    let bypasses_log = match item.operation {
-        Operation::Check { .. } | Operation::CheckOne { .. } => is_stalled || !has_retroactive_cost,
+    let bypasses_log = match item.operation() {
+        Operation::Check { .. } => is_stalled || !has_retroactive_cost,
         Operation::Amend { amend: Amend::AddCost, .. } => is_stalled,
         Operation::CheckInline(_) | Operation::OpenSession { .. } => {
-            item.attempt == Attempt::NotLast
+            item.attempt() == Attempt::NotLast
         }
         _ => false,
     };
     bypasses_log.then_some(cause)
-}
-
-/// Returns whether `item` takes [`DecisionPath::LocalTable`]. `log` is `None` on a standalone node.
-///
-/// In a cluster only the log may change counters, or the replicas would diverge.
-#[inline(always)]
-pub(super) fn uses_local_table(log: Option<&dyn Consensus>, item: &Item) -> bool {
-    log.is_none() || !changes_counters(item)
-}
-
-/// Returns whether `item` may change a counter or a stored idempotency key.
-#[inline]
-fn changes_counters(item: &Item) -> bool {
-    let charges = item.charges.len();
-    match &item.operation {
-        Operation::CheckOne { .. } => true,
-        Operation::Check { resolved: Some(resolved), intent, .. } => {
-            let needs_id = intent.id().is_some() && !item.is_id_optional;
-            intent.charges() && resolved.rule.is_none() && (charges > 0 || needs_id)
-        }
-        Operation::Check { resolved: None, .. } => false,
-        Operation::CheckInline(intent) => *intent != Intent::Peek,
-        // Gateways may report every request, while the policy counts only a few of them.
-        Operation::Amend { amend: Amend::AddCost, id: None, .. } => charges > 0,
-        _ => true,
-    }
 }
 
 #[cfg(test)]

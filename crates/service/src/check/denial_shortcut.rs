@@ -38,7 +38,7 @@ impl RecentDenials {
     #[inline]
     pub fn record(&mut self, requests: &Requests) {
         let is_denial = |outcome: &&Outcome| matches!(outcome, Outcome::Decided(decision) if decision.verdict == Verdict::Deny);
-        let denials = requests.outcomes.list.iter().filter(is_denial).count();
+        let denials = requests.outcomes().iter().filter(is_denial).count();
         let lookups = self.lookups_left + denials * LOOKUPS_PER_DENIAL;
         self.lookups_left = lookups.saturating_sub(requests.len()).min(LOOKUPS_MAX);
     }
@@ -74,9 +74,9 @@ impl ChargedKeys {
     pub(super) fn collect(earlier_reads: EarlierReads<'_>, requests: &Requests) -> Self {
         let mut keys = Self([0; FILTER_WORDS]);
         let mut insert_all = |requests: &Requests| {
-            for item in &requests.items {
-                if matches!(item.stage, ItemStage::Submitted(_)) && !item.is_denied_by_table {
-                    keys.insert(&requests.charges[item.charges.clone()]);
+            for item in requests.items() {
+                if matches!(item.stage(), ItemStage::Submitted(_)) && !item.is_denied_by_table() {
+                    keys.insert(item.charges());
                 }
             }
         };

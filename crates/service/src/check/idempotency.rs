@@ -18,7 +18,7 @@ use tollkeeper_policy::Handle;
 use crate::Core;
 
 use super::error::CheckError;
-use super::request::{Attempt, Intent, Operation, Requests, fingerprint};
+use super::request::{Operation, Requests, fingerprint};
 
 /// The maximum length of a caller-chosen idempotency key.
 pub const REQUEST_ID_BYTES_MAX: usize = 255;
@@ -91,7 +91,7 @@ impl Idempotency<'_> {
             .key([principal, handle.api().as_bytes(), chosen.text])
             .to_words()
             .map(u64::to_le_bytes);
-        let is_adjustment = match requests.items[index].operation {
+        let is_adjustment = match *requests.item(index).operation() {
             Operation::Amend { amend, .. } => amend.is_adjustment(),
             _ => false,
         };
@@ -108,17 +108,7 @@ impl Idempotency<'_> {
             is_adjustment,
         });
 
-        match &mut requests.items[index].operation {
-            Operation::Check { intent, .. } if intent.charges() => {
-                *intent = Intent::ChargeOnce(chosen)
-            }
-            Operation::Amend { id, .. } => *id = Some(chosen),
-            _ => {}
-        }
-        requests.items[index].is_id_optional = false;
-        // The caller may act on any response and never retry, so local fallback must not leave the
-        // charge to a later attempt.
-        requests.item_mut(index).set_attempt(Attempt::Last);
+        requests.item_mut(index).set_chosen_id(chosen);
         Ok(())
     }
 

@@ -125,18 +125,18 @@ impl FallbackDecider<'_> {
         let mut local = None;
         if let Fallback::Local = fallback {
             local = self.decide_locally(requests, index, view, error, now);
-            if !matches!(requests.items[index].stage, ItemStage::Applied(_)) {
+            if !matches!(requests.item(index).stage(), ItemStage::Applied(_)) {
                 fallback = self.choose_fallback(requests.item(index), view.loaded, error);
             }
         }
 
         let is_caller_error = matches!(fallback, Fallback::Fail(error) if error.is_caller_error());
-        let is_reconciled = core::mem::replace(&mut requests.items[index].is_reconciled, true);
+        let is_reconciled = !requests.item_mut(index).begin_reconciliation();
         if !is_reconciled
             && matches!(error, CheckError::Undecided(SubmitError::UnknownOutcome | SubmitError::SlowLog))
             // A client without a session can still get exact decisions, so this is not a missed
             // deadline.
-            && !matches!(requests.items[index].operation, Operation::OpenSession { .. })
+            && !matches!(requests.item(index).operation(), Operation::OpenSession { .. })
             && let Some(within) = requests.submission.log_wait_max
             && let Some(log) = self.core.log()
         {
@@ -182,8 +182,7 @@ impl FallbackDecider<'_> {
         loaded: &LoadedPolicy,
         error: CheckError,
     ) -> Fallback {
-        let stored = item.stored();
-        let is_report = matches!(stored.operation, Operation::Amend { amend: Amend::AddCost, .. });
+        let is_report = matches!(item.operation(), Operation::Amend { amend: Amend::AddCost, .. });
         let Some(handle) = item.handle(loaded).filter(|_| item.has_fallback()) else {
             return Fallback::Fail(error);
         };
@@ -214,16 +213,16 @@ impl FallbackDecider<'_> {
             | CheckError::Resolve(_)
             | CheckError::BadId(_)
             | CheckError::StaleHandle(_) => return Fallback::Fail(error),
-            CheckError::Undecided(_) if stored.attempt == Attempt::NotLast => {
+            CheckError::Undecided(_) if item.attempt() == Attempt::NotLast => {
                 return Fallback::Fail(error);
             }
             _ if error.is_caller_error() => return Fallback::Fail(error),
             _ => {}
         }
 
-        let charges = item.operands().charges;
+        let charges = item.charges();
         let mut settings = charges.iter().map(|charge| item.when_unavailable(loaded, charge));
-        let may_decide = stored.fallback_cause.is_none();
+        let may_decide = !item.has_fallen_back();
         if is_report {
             // Only the log can split a payment. The caller gets an error, and can retry.
             let counts = may_decide
@@ -260,11 +259,11 @@ impl FallbackDecider<'_> {
         error: CheckError,
         now: Now,
     ) -> Option<(Verdict, LocalAdmission)> {
-        requests.items[index].fallback_cause = Some(error);
-        let item = &requests.items[index];
+        requests.item_mut(index).begin_local_decision(error);
+        let item = requests.item(index);
         let id = requests.item(index).id();
-        let is_report = matches!(item.operation, Operation::Amend { .. });
-        let is_reservation = item.step.is_some();
+        let is_report = matches!(item.operation(), Operation::Amend { .. });
+        let is_reservation = item.has_step();
         let is_final = requests.item(index).is_last_attempt();
 
         // Lock before reading the table. Units leave a fallback counter only after the table has
@@ -280,7 +279,7 @@ impl FallbackDecider<'_> {
         } else {
             CountMode::Check
         };
-        let charges = requests.item(index).operands().charges;
+        let charges = requests.item(index).charges();
         let CounterView { charges: mut local_charges, time, read_at: now } =
             self.read_counters(charges, view, now)?;
         for local_charge in &mut local_charges {
@@ -320,8 +319,7 @@ impl FallbackDecider<'_> {
             Some(Outcome::Decided(Decision { now, ..decision }))
         };
         if let Some(outcome) = outcome {
-            requests.outcomes.push(outcome, &readings);
-            requests.items[index].stage = ItemStage::Applied(requests.outcomes.list.len() - 1);
+            requests.record_outcome(index, outcome, &readings);
         }
         Some((verdict, admission))
     }
@@ -410,15 +408,15 @@ impl FallbackDecider<'_> {
     /// otherwise.
     #[cold]
     pub(super) fn finish_without_capacity(self, requests: &mut Requests, index: usize, now: Now) {
-        let passes = match requests.items[index].stage {
+        let passes = match *requests.item(index).stage() {
             ItemStage::Counted(outcome) => requests.merge_fallback_readings(index, outcome),
             stage => matches!(stage, ItemStage::FailedOpen(_)),
         };
 
         let mut local = self.local.lock();
         let now = self.local.fallback_time(self.core, now);
-        let is_check = !matches!(requests.items[index].operation, Operation::Amend { .. });
-        let is_counted = requests.items[index].fallback_cause.is_some();
+        let is_check = !matches!(requests.item(index).operation(), Operation::Amend { .. });
+        let is_counted = requests.item(index).has_fallen_back();
         for (number, admission) in requests.drain_fallback_admissions(index).enumerate() {
             let resolution = if passes {
                 Resolution::Uncharged(UnchargedReason::NoCapacity)
@@ -442,10 +440,10 @@ fn is_unpayable(
     charge: &Charge,
     loaded: &LoadedPolicy,
 ) -> bool {
-    let is_reservation = item.stored().step.is_some();
+    let is_reservation = item.has_step();
     let is_reported =
         handle.limit(charge.limit).is_some_and(|limit| limit.charging.counts_reports());
-    let was_attempted = item.stored().fallback_cause.is_some();
+    let was_attempted = item.has_fallen_back();
     charge.is_payment()
         && (is_reservation || is_reported || was_attempted)
         && item.when_unavailable(loaded, charge) == WhenUnavailable::Local

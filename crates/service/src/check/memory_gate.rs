@@ -4,14 +4,14 @@
 //! unchecked and each worker measures only at intervals. Once memory is tight, every command is
 //! checked, and refused if it does not fit.
 
-use tollkeeper_engine::batch::Operands;
-use tollkeeper_engine::command::Command;
 use tollkeeper_engine::growth_budget::GrowthBudget;
 use tollkeeper_engine::state::State;
-use tollkeeper_engine::table::Pinned;
+use tollkeeper_engine::table::{DecisionClock, Pinned};
 use tollkeeper_engine::time::Now;
 
+use super::billing::names::{is_for_account, lacks_name, needs_account_priority};
 use super::error::CheckError;
+use super::request::{ItemView, ServiceView};
 
 /// The maximum number of charges between two measurements. The interval is shorter if this many
 /// could use more than 1% of the memory budget.
@@ -32,12 +32,7 @@ pub(super) struct MemoryGate {
 impl MemoryGate {
     /// Returns whether this many charges may be applied without an exact check of the headroom.
     #[inline(always)]
-    pub(super) fn has_ample_memory(
-        &mut self,
-        state: &State,
-        charges: usize,
-        pinned: &Pinned<'_>,
-    ) -> bool {
+    fn has_ample_memory(&mut self, state: &State, charges: usize, pinned: &Pinned<'_>) -> bool {
         if pinned.table().is_tight() {
             return false;
         }
@@ -58,27 +53,59 @@ impl MemoryGate {
         !pinned.table().is_tight()
     }
 
-    /// Refuses `command` if there is no memory for it. An idempotent replay needs no memory, and is
-    /// never refused.
-    #[inline]
-    pub(super) fn admit(
+    /// Refuses `item` if there is no memory for it, and otherwise sets the `budget` that the item is
+    /// applied with.
+    #[inline(always)]
+    pub(super) fn admit<F: FnMut() -> Now>(
         &mut self,
         state: &State,
-        command: Command,
-        operands: Operands<'_>,
+        item: ItemView<'_>,
+        view: ServiceView<'_>,
+        clock: &DecisionClock<F>,
+        budget: &mut GrowthBudget,
+    ) -> Result<(), CheckError> {
+        let totals = state.totals();
+        self.check_headroom(state, item, view.pinned, clock, || {
+            lacks_name(item, view.loaded, totals) && is_for_account(item, view.loaded)
+        })?;
+        *budget = self.growth_budget;
+        if totals.is_in_use() && needs_account_priority(item, view.loaded, totals, budget) {
+            budget.is_for_account = true;
+        }
+        Ok(())
+    }
+
+    /// Refuses `item` if there is no memory for it. An idempotent replay needs no memory, and is
+    /// never refused.
+    #[inline(always)]
+    pub(super) fn check_headroom<F: FnMut() -> Now>(
+        &mut self,
+        state: &State,
+        item: ItemView<'_>,
         pinned: &Pinned<'_>,
-        now: Now,
+        clock: &DecisionClock<F>,
         is_for_account: impl FnOnce() -> bool,
     ) -> Result<(), CheckError> {
-        if self.has_ample_memory(state, operands.charges.len(), pinned) {
+        if self.has_ample_memory(state, item.charges().len(), pinned) {
             return Ok(());
         }
+        self.check_tight_headroom(state, item, pinned, clock.now(), is_for_account())
+    }
 
+    #[cold]
+    fn check_tight_headroom(
+        &mut self,
+        state: &State,
+        item: ItemView<'_>,
+        pinned: &Pinned<'_>,
+        now: Now,
+        is_for_account: bool,
+    ) -> Result<(), CheckError> {
         let mut headroom = state.headroom(pinned.table());
         self.growth_budget = headroom.growth_budget();
-        headroom.is_for_account = is_for_account();
-        let is_completed = || command.id().is_some_and(|id| state.is_completed(id, now.time));
-        match headroom.admit(command, operands, pinned, now) {
+        headroom.is_for_account = is_for_account;
+        let is_completed = || item.id().is_some_and(|id| state.is_completed(id, now.time));
+        match headroom.admit(item.command(), item.operands(), pinned, now) {
             Err(refusal) if !is_completed() => Err(CheckError::Refused(refusal)),
             _ => Ok(()),
         }

@@ -22,8 +22,7 @@
 //!
 //! The binary frontend drives these steps itself. The others use a
 //! [`RequestBatch`](crate::RequestBatch), which does steps 2 and 3 in one call, and can park the
-//! response to a delayed request (`parking.rs`). Simple checks on a standalone node have a fast
-//! path (`direct.rs`).
+//! response to a delayed request (`parking.rs`).
 //!
 //! `billing/` maintains usage totals. Redis commands and scripts have no policy:
 //! `redis_requests.rs` passes them to the store, and `redis.rs` counts them.
@@ -39,8 +38,6 @@ pub(super) mod decide;
 mod new_keys;
 
 mod counting;
-
-pub(super) mod direct;
 
 mod local_fallback;
 
@@ -73,8 +70,6 @@ mod memory_gate;
 mod billing;
 
 mod denial_spans;
-
-mod samples;
 
 mod tail;
 

@@ -17,11 +17,10 @@ use tollkeeper_policy::{Handle, WhenUnavailable};
 use crate::Service;
 
 use super::error::CheckError;
-use super::request::{ItemStage, Requests, ServiceView};
+use super::request::{Requests, ServiceView};
 
 /// Decides a check of `charge` alone, which the table has refused for lack of capacity.
-#[inline(never)]
-pub(super) fn decide_new_key(
+fn decide_new_key(
     service: &Service,
     handle: &Handle,
     charge: &Charge,
@@ -70,23 +69,21 @@ pub(super) fn decide_new_key_item(
     now: Now,
 ) -> Option<()> {
     let item = requests.item(index);
-    let [charge] = item.operands().charges else { return None };
+    let [charge] = item.charges() else { return None };
     // The log may have charged an earlier attempt, which a final denial must refund.
     let needs_reconciling = match item.id() {
         Some(RequestId::Numbered { .. }) => item.is_last_attempt() && service.is_in_cluster(),
         id => id.is_some(),
     };
-    if needs_reconciling || !item.is_check() || !item.is_charging() || item.stored().step.is_some()
-    {
+    if needs_reconciling || !item.is_check() || !item.is_charging() || item.has_step() {
         return None;
     }
 
     let handle = item.handle(view.loaded)?;
     let (decision, reading) = decide_new_key(service, handle, charge, item.id(), view.pinned, now)?;
-    requests.outcomes.push(Outcome::Decided(decision), &[reading]);
-    let item = &mut requests.items[index];
-    item.stage = ItemStage::Applied(requests.outcomes.list.len() - 1);
-    item.fallback_cause = Some(error);
-    item.is_reconciled = true;
+    let item = requests.item_mut(index);
+    item.begin_local_decision(error);
+    item.begin_reconciliation();
+    requests.record_outcome(index, Outcome::Decided(decision), &[reading]);
     Some(())
 }

@@ -26,7 +26,7 @@ use crate::{Service, lock};
 use super::deferred_writes::DeferredWrites;
 use super::error::CheckError;
 use super::parking_slots::Waiter;
-use super::request::{ItemOutcome, ItemStage, ServiceView};
+use super::request::ItemOutcome;
 use super::request_batch::RequestBatch;
 
 /// The maximum number of parking slots on a node. Envoy fails calls once 1,024 are open.
@@ -66,9 +66,6 @@ impl RequestBatch {
     /// Acquires one slot for the whole batch, counted against each key whose limit has a delay.
     fn try_acquire_slot(&mut self, service: &Arc<Service>) -> Option<ParkingGuard> {
         let loaded = Arc::clone(self.loaded());
-        let table = service.state.table();
-        let view = ServiceView { loaded: &loaded, pinned: &table.pin() };
-
         let mut waiter = Waiter { api: 0, keys: BTreeSet::new() };
         for index in 0..self.len() {
             let Some(handle) =
@@ -78,14 +75,14 @@ impl RequestBatch {
             };
             // Only the keys are needed here. The item is resolved again once its maximum delay is
             // set, and any error is reported then.
-            let _ = self.resolve(index, view, &mut Scratch::default(), || service.now());
+            let _ = self.resolve(index, &loaded, &mut Scratch::default(), || service.now());
             let delays = |charge: &&Charge| {
                 charge.effect == Effect::Enforce
                     && handle
                         .limit(charge.limit)
                         .is_some_and(|limit| limit.charging.delay.is_some())
             };
-            let charges = &self.charges[self.items[index].charges.clone()];
+            let charges = self.item(index).charges();
             waiter.keys.extend(charges.iter().filter(delays).map(|charge| charge.key));
             waiter.api = handle.api_number();
         }
@@ -114,7 +111,7 @@ impl RequestBatch {
                     self.loaded().policy.numbering().epoch,
                     decision.now,
                 );
-                self.items[index].stage = ItemStage::Failed(CheckError::StoppedWhileParked);
+                self.item_mut(index).fail(CheckError::StoppedWhileParked);
             }
         }
         permits

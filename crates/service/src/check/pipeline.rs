@@ -90,9 +90,7 @@ impl RequestPipeline {
     #[inline]
     pub fn awaits_decision(&self) -> bool {
         let requests = self.pending.as_ref().map(|pending| &pending.requests);
-        requests.is_some_and(|requests| {
-            (0..requests.len()).any(|index| requests.item(index).is_check())
-        })
+        requests.is_some_and(|requests| requests.items().any(|item| item.is_check()))
     }
 
     /// Polls for the log's outcomes, and moves the requests back into `requests` when ready.
@@ -104,7 +102,7 @@ impl RequestPipeline {
         Poll::Ready(())
     }
 
-    /// Runs `decide`, which must call [`Decider::decide`] for each item, and records the latency of
+    /// Runs `decide`, which must call [`Decider::decide`] for all items, and records the latency of
     /// `count` requests.
     #[inline]
     pub fn finish<F: FnMut() -> Now>(

@@ -180,7 +180,7 @@ impl DeferredWrites<'_> {
         let is_exact = item.fallback_cause().is_none();
 
         let mut refunds = Vec::new();
-        for (charge, reading) in item.operands().charges.iter().zip(item.readings()) {
+        for (charge, reading) in item.charges().iter().zip(item.readings()) {
             if totals
                 .series_of(loaded.policy.numbering().current_id(charge.limit, limit_id_epoch))
                 .is_none()
@@ -198,7 +198,7 @@ impl DeferredWrites<'_> {
         }
 
         if !item.is_replay() {
-            refund_by_link(&mut refunds, item.operands().charges, item.readings());
+            refund_by_link(&mut refunds, item.charges(), item.readings());
         }
 
         let corrections = match item.id() {

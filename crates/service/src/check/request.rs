@@ -1,6 +1,6 @@
 //! The protocol-independent form of requests and their outcomes.
 //!
-//! A frontend adds each request of a socket read to [`Requests`] as an *item*, in order of arrival.
+//! A frontend adds each request of a socket read to [`Requests`] as an [`Item`], in order of arrival.
 //! The item is resolved into charges, decided, and counted in the metrics. The frontend then reads
 //! the outcome through an [`ItemView`].
 //!
@@ -10,15 +10,13 @@
 //! A new [reservation](tollkeeper_engine::reservation) is a check with a [`Step`] attached, and is
 //! resolved, counted and responded to like any other check.
 
-mod inputs;
+mod item;
 
-mod options;
+mod inputs;
 
 mod view;
 
 mod resolve;
-
-pub(super) mod policy_change;
 
 mod outcome;
 
@@ -34,7 +32,7 @@ mod api_restrictions;
 
 mod request_rate;
 
-use core::ops::Range;
+use core::ops::{Deref, Range};
 use core::pin::Pin;
 use std::sync::Arc;
 
@@ -42,8 +40,6 @@ use tokio::time::Sleep;
 use tollkeeper_engine::batch::{self, Command, CommandBatch, Operands, Outcomes};
 use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::decision::{Reading, Refusal};
-use tollkeeper_engine::delay::MaxDelay;
-use tollkeeper_engine::key::Key;
 use tollkeeper_engine::kinds::CounterStorage;
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::reservation::{METERS_MAX, Step};
@@ -52,58 +48,31 @@ use tollkeeper_engine::shares::FlushWait;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::table::{DecisionClock, Pinned};
 use tollkeeper_engine::time::{Nanos, Now, Timestamp};
-use tollkeeper_policy::{Handle, Request, RequestPart, Resolved, SingleLimit};
+use tollkeeper_policy::{Handle, Request, RequestPart};
 
 use crate::operator::change_queue::PendingSave;
 use crate::{Author, CheckError};
 
 use api_restrictions::{ApiRestrictions, RestrictedItem};
-use inputs::{Inputs, StoredPart, ValueRange};
+use inputs::{Inputs, StoredPart};
 use no_capacity::FallbackCharges;
 
 pub(super) use api_restrictions::Owner;
 pub(super) use change::describe_change;
 pub(super) use fingerprint::fingerprint;
+pub use inputs::PackedValues;
+pub use item::{Attempt, Intent, Item};
+pub(super) use item::{ItemStage, Operation};
 pub(super) use no_capacity::RefusedItem;
 pub use outcome::{ItemOutcome, LogPosition, PartOutcome};
 pub use request_rate::RequestRate;
 pub use resolve::ServiceView;
 
-/// Whether a check charges its cost.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Intent {
-    Charge,
-    /// Charges at most once for this idempotency key.
-    ChargeOnce(RequestId),
-    /// Decides without charging.
-    Peek,
-}
-
-impl Intent {
-    pub fn charges(self) -> bool {
-        self != Self::Peek
-    }
-
-    pub fn id(self) -> Option<RequestId> {
-        match self {
-            Self::ChargeOnce(id) => Some(id),
-            Self::Charge | Self::Peek => None,
-        }
-    }
-}
-
-/// Whether the client will retry a request that gets no exact decision.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Attempt {
-    /// The client did not say. It is assumed to retry if the request has an idempotency key.
-    Unmarked,
-    /// The client will retry, so it prefers an error to a fallback response.
-    NotLast,
-    Last,
-}
-
 /// A callback that lends the request behind the charge at a given index to a visitor.
-pub type WithRequest<'a> = &'a dyn Fn(usize, &mut dyn FnMut(&Request<'_>));
+pub(super) type WithRequest<'a> = &'a dyn Fn(usize, &mut dyn FnMut(&Request<'_>));
+
+/// How many consecutive items test their deadlines against one reading of the clock.
+const DEADLINE_RUN_MAX: u8 = 16;
 
 /// Buffers that have grown beyond this size are not reused.
 const REUSED_BYTES_MAX: usize = 256 * 1024;
@@ -115,22 +84,24 @@ const REUSED_BYTES_MAX: usize = 256 * 1024;
 /// index, for use with [`Self::item`] and [`Self::item_mut`].
 #[derive(Default)]
 pub struct Requests {
-    pub(super) items: Vec<Item>,
+    items: Vec<Item>,
     inputs: Inputs,
-    pub(super) charges: Vec<Charge>,
+    charges: Vec<Charge>,
     /// For each resolved charge, the index of its limit in the handle.
-    pub(super) limits: Vec<u16>,
+    limits: Vec<u16>,
     /// The steps of reservation items.
-    pub(super) steps: Vec<Step>,
+    steps: Vec<Step>,
     /// The engine's outcomes, in the order in which the items were applied.
-    pub(super) outcomes: Outcomes,
+    outcomes: Outcomes,
     pub(super) submission: Submission,
-    pub(super) changes: CounterChanges,
+    changes: CounterChanges,
     /// The time that calendar windows and overrides are resolved at, read on first use.
     calendar_time: Option<Now>,
     /// Charges that went to local fallback counters because the table was full.
     fallback_charges: Vec<FallbackCharges>,
     api_restrictions: ApiRestrictions,
+    /// How many more deadlines may be tested before the clock is read again.
+    deadline_run_left: u8,
 }
 
 /// The state of submitting the items to the log.
@@ -142,7 +113,6 @@ pub(super) struct Submission {
     /// Whether some items need another command batch, for example after another item's deadline
     /// passed, after a limit was full, or to wait for share holders.
     pub(super) has_more: bool,
-    has_deadlines: bool,
     /// Whether any item was decided from a quota share.
     pub(super) has_share_decisions: bool,
     /// Whether the last command batch, or one that must follow it, may have commands other than
@@ -164,17 +134,10 @@ pub(super) struct Submission {
 
 impl Submission {
     /// Prepares to build a command batch, and lends out an empty batch and the scratch space for
-    /// readings. One reading of the clock serves the deadlines of all the batch's commands.
+    /// readings.
     #[inline(always)]
-    pub(super) fn begin_batch<F: FnMut() -> Now>(
-        &mut self,
-        clock: &mut DecisionClock<F>,
-    ) -> (CommandBatch, Vec<Reading>) {
+    pub(super) fn begin_batch(&mut self) -> (CommandBatch, Vec<Reading>) {
         self.has_more = false;
-        if self.has_deadlines {
-            // The process may have been paused since the requests arrived.
-            clock.refresh();
-        }
         self.batch.clear();
         (core::mem::take(&mut self.batch), core::mem::take(&mut self.readings))
     }
@@ -195,11 +158,11 @@ impl Submission {
 
 /// The state needed to audit and persist operators' changes to counters.
 #[derive(Default)]
-pub(super) struct CounterChanges {
+struct CounterChanges {
     /// Completes when the counters that items have set are on disk. No response may be sent
     /// earlier.
-    pub(super) pending_save: Option<PendingSave>,
-    pub(super) author: Option<Author>,
+    pending_save: Option<PendingSave>,
+    author: Option<Author>,
     /// Pairs of an item's index and the index of an outcome with its readings before the change.
     before: Vec<(usize, usize)>,
 }
@@ -213,122 +176,23 @@ struct AppliedBatchRange {
 /// A read-only view of one item of [`Requests`].
 #[derive(Clone, Copy)]
 pub struct ItemView<'a> {
-    pub(super) requests: &'a Requests,
-    pub(super) index: usize,
-}
-
-/// A reference to one item of [`Requests`], for setting its options.
-pub struct ItemMut<'a> {
-    requests: &'a mut Requests,
+    requests: &'a Requests,
+    item: &'a Item,
     index: usize,
 }
 
-pub(super) struct Item {
-    pub(super) operation: Operation,
-    /// A range of `Requests::charges`.
-    pub(super) charges: Range<usize>,
-    pub(super) stage: ItemStage,
-    /// When the client stops waiting for the outcome.
-    pub(super) deadline: Option<Timestamp>,
-    max_delay: MaxDelay,
-    /// Whether the item's permit is released when the connection closes.
-    pub(super) is_tied_to_connection: bool,
-    /// Whether the item may be decided from a quota share although it has an idempotency key.
-    pub(super) is_id_optional: bool,
-    pub(super) is_from_share: bool,
-    /// Whether the item went to the log although this node's table denied it.
-    pub(super) is_denied_by_table: bool,
-    pub(super) attempt: Attempt,
-    /// Why the item was decided by local fallback, if it was.
-    pub(super) fallback_cause: Option<CheckError>,
-    /// Whether the item has already been handed to reconciliation, which must happen only once.
-    pub(super) is_reconciled: bool,
-    /// How often the item was retried unchanged after the table was full.
-    capacity_retries: u8,
-    /// How often the item was resubmitted to wait for share holders to flush.
-    share_waits: u8,
-    /// An index into `Requests::steps`, for reservation items. A check with a step is a new
-    /// reservation.
-    pub(super) step: Option<u32>,
-}
+impl Deref for ItemView<'_> {
+    type Target = Item;
 
-#[derive(Clone, Debug)]
-pub(super) enum Operation {
-    /// The most common check: the handle has one limit, keyed by one attribute with this value. It
-    /// is resolved when it is added.
-    CheckOne {
-        handle: u32,
-        limit: u16,
-        value: ValueRange,
-    },
-    /// A check or reservation, all or nothing across `parts`. The parts are a range of
-    /// `Inputs::parts`, and have the same handle.
-    Check {
-        parts: Range<usize>,
-        resolved: Option<Resolved>,
-        intent: Intent,
-    },
-    /// A check of limits that the client supplies.
-    CheckInline(Intent),
-    /// A report, adjustment, or set of the counters that a request resolves to.
-    Amend {
-        part: usize,
-        /// The index of the named limit in the handle, or `None` for all limits.
-        limit: Option<u16>,
-        /// How many consecutive limits, starting at `limit`, are windows of the named limit.
-        windows: u8,
-        /// Whether to adjust only the named limit rather than its whole split chain.
-        is_single_limit: bool,
-        amend: Amend,
-        id: Option<RequestId>,
-    },
-    AmendInline(Amend, Option<RequestId>),
-    /// An extension, settlement or cancellation of a reservation.
-    UpdateReservation,
-    Release(PermitId),
-    /// A renewal for the given lease, or else for the permit's original lease.
-    Renew(PermitId, Option<Nanos>),
-    OpenSession {
-        owner: u64,
-    },
-}
-
-/// An item's progress.
-///
-/// ```text
-/// standalone       New ─> Counted
-/// cluster          New ─> Submitted ─> Applied ─> Counted
-/// local fallback   New or Submitted ─> Rejected ─> Applied ─> Counted
-/// no decision      New or Submitted ─> Rejected ─> Failed or FailedOpen
-/// ```
-#[derive(Clone, Copy, Debug)]
-pub(super) enum ItemStage {
-    New,
-    /// Has an error, but has not yet been through fallback or counted in the metrics.
-    Rejected(CheckError),
-    /// In flight, at this index in the command batch.
-    Submitted(usize),
-    /// Has the outcome at this index, but is not yet counted in the metrics.
-    Applied(usize),
-    /// Has the outcome at this index, and is counted in the metrics.
-    Counted(usize),
-    /// Could not be decided, and its limits allow it in that case.
-    FailedOpen(CheckError),
-    /// Could not be decided, or is invalid under the policy.
-    Failed(CheckError),
-}
-
-/// The charges of an applied check or report, with their readings.
-#[derive(Clone, Copy)]
-pub(super) struct AppliedCharges<'a> {
-    pub(super) handle: &'a Handle,
-    pub(super) charges: &'a [Charge],
-    pub(super) readings: &'a [Reading],
-    pub(super) with_request: WithRequest<'a>,
+    #[inline]
+    fn deref(&self) -> &Item {
+        self.item
+    }
 }
 
 impl Requests {
     /// Removes all items, and keeps the buffers.
+    #[inline]
     pub fn clear(&mut self) {
         self.items.clear();
         self.inputs.clear();
@@ -337,7 +201,7 @@ impl Requests {
         self.outcomes.clear();
         self.submission.applied.clear();
         self.submission.has_share_decisions = false;
-        self.submission.has_deadlines = false;
+        self.deadline_run_left = 0;
         self.steps.clear();
         self.changes.before.clear();
         self.fallback_charges.clear();
@@ -364,26 +228,78 @@ impl Requests {
         !self.submission.applied.is_empty() || self.submission.has_share_decisions
     }
 
+    #[inline]
     pub fn len(&self) -> usize {
         self.items.len()
     }
 
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.items.is_empty()
     }
 
+    /// Returns an item by the index that it got when it was added.
     #[inline]
     pub fn item(&self, index: usize) -> ItemView<'_> {
-        ItemView { requests: self, index }
+        ItemView { requests: self, item: &self.items[index], index }
     }
 
     #[inline]
-    pub fn item_mut(&mut self, index: usize) -> ItemMut<'_> {
-        ItemMut { requests: self, index }
+    pub fn item_mut(&mut self, index: usize) -> &mut Item {
+        &mut self.items[index]
+    }
+
+    #[inline]
+    pub fn items(&self) -> impl Iterator<Item = ItemView<'_>> {
+        self.items.iter().enumerate().map(|(index, item)| ItemView { requests: self, item, index })
+    }
+
+    /// Returns the charges of all items.
+    #[inline]
+    pub(super) fn charges(&self) -> &[Charge] {
+        &self.charges
+    }
+
+    /// Returns the charges of one item, to adapt them to an older rules version.
+    pub(super) fn charges_mut(&mut self, index: usize) -> &mut [Charge] {
+        &mut self.charges[self.items[index].charges.clone()]
+    }
+
+    /// Sets the rate of one part of a check or amendment, before the item is resolved. An amendment
+    /// has only part 0.
+    pub fn set_rate(&mut self, index: usize, part: usize, rate: RequestRate) {
+        if let Some(part) = self.inputs.parts[self.items[index].parts()].get_mut(part) {
+            part.rate = Some(rate);
+        }
+    }
+
+    /// Returns whether the item at `index` has missed its deadline, just before it is charged outside
+    /// the log. The process may have been paused since the item arrived, so each short run of items
+    /// reads the clock again.
+    #[inline(always)]
+    pub(super) fn has_expired<F: FnMut() -> Now>(
+        &mut self,
+        index: usize,
+        clock: &mut DecisionClock<F>,
+    ) -> bool {
+        let Some(deadline) = self.items[index].deadline() else { return false };
+        if self.deadline_run_left == 0 {
+            self.deadline_run_left = DEADLINE_RUN_MAX;
+            clock.refresh();
+        }
+        self.deadline_run_left -= 1;
+        clock.now().time >= deadline
+    }
+
+    /// Makes the next call of [`Self::has_expired`] read the clock.
+    #[inline]
+    pub(super) fn end_deadline_run(&mut self) {
+        self.deadline_run_left = 0;
     }
 
     /// Requests that all items get a response well before `deadline`, by fallback if the log is
     /// late.
+    #[inline]
     pub fn respond_before(&mut self, deadline: Timestamp) {
         self.submission.caller_deadline =
             Some(self.submission.caller_deadline.map_or(deadline, |known| known.min(deadline)));
@@ -395,7 +311,7 @@ impl Requests {
     pub fn may_reorder(&self, state: &State) -> bool {
         state.has_outstanding_shares()
             && !self.is_empty()
-            && (0..self.len()).all(|index| is_order_independent(self.item(index), state))
+            && self.items().all(|item| is_order_independent(item, state))
     }
 
     /// Returns whether a report, adjustment or set may have to wait for share holders to flush. It is
@@ -425,7 +341,12 @@ impl Requests {
         self.items.truncate(index);
     }
 
+    pub(super) fn set_pending_save(&mut self, save: PendingSave) {
+        self.changes.pending_save = Some(save);
+    }
+
     /// Takes the future that must complete before responses are sent, if items have set counters.
+    #[inline]
     pub fn take_pending_save(&mut self) -> Option<PendingSave> {
         self.changes.pending_save.take()
     }
@@ -433,25 +354,26 @@ impl Requests {
     #[inline]
     pub fn check(&mut self, handle: &Handle, request: &Request<'_>, intent: Intent) -> usize {
         let part = self.inputs.store(handle, request, None);
-        self.push(Operation::Check { parts: part..part + 1, resolved: None, intent })
+        self.push(
+            Operation::Check { parts: part..part + 1, resolved: None, intent },
+            handle.number(),
+        )
     }
 
-    /// Adds a check of a handle that has a [`Handle::single_limit`]. `key` must be the limit's key
-    /// for `value`.
-    ///
-    /// Such a check needs no other values, and its response shows only the decision.
-    #[inline]
-    pub fn check_one(
+    /// Like [`Self::check`], for values that are already packed.
+    #[inline(always)]
+    pub fn check_packed(
         &mut self,
         handle: &Handle,
-        single: &SingleLimit,
-        key: Key,
-        value: &[u8],
+        values: PackedValues<'_>,
+        costs: &[u64],
+        intent: Intent,
     ) -> usize {
-        let value = self.inputs.store_value(value);
-        let operation =
-            Operation::CheckOne { handle: handle.number(), limit: single.limit_index, value };
-        self.push_charges(operation, &[Charge::new(key, single.quota, single.cost, single.limit)])
+        let part = self.inputs.store_packed(handle, values, costs);
+        self.push(
+            Operation::Check { parts: part..part + 1, resolved: None, intent },
+            handle.number(),
+        )
     }
 
     /// Adds one check that charges all of `parts` or none.
@@ -465,7 +387,8 @@ impl Requests {
         for part in parts {
             self.inputs.store(handle, &part.request, part.limits);
         }
-        self.push(Operation::Check { parts: from..self.inputs.parts.len(), resolved: None, intent })
+        let parts = from..self.inputs.parts.len();
+        self.push(Operation::Check { parts, resolved: None, intent }, handle.number())
     }
 
     /// Adds a check of limits that the client supplies.
@@ -487,7 +410,9 @@ impl Requests {
     ) -> usize {
         let part = self.inputs.store(handle, &part.request, part.limits);
         self.inputs.parts[part].is_report = amend == Amend::AddCost;
-        self.push(Operation::Amend { part, limit, windows: 1, is_single_limit: false, amend, id })
+        let operation =
+            Operation::Amend { part, limit, windows: 1, is_single_limit: false, amend, id };
+        self.push(operation, handle.number())
     }
 
     /// Adds a report, which charges a cost after the fact.
@@ -505,12 +430,12 @@ impl Requests {
     }
 
     pub fn release(&mut self, permit: PermitId) -> usize {
-        self.push(Operation::Release(permit))
+        self.push_charges(Operation::Release(permit), &[])
     }
 
     /// Adds a renewal of `permit` for `lease` from now, or else for its original lease.
     pub fn renew(&mut self, permit: PermitId, lease: Option<Nanos>) -> usize {
-        self.push(Operation::Renew(permit, lease))
+        self.push_charges(Operation::Renew(permit, lease), &[])
     }
 
     /// Adds a request to open a session of idempotency keys.
@@ -518,37 +443,22 @@ impl Requests {
     /// `owner` identifies the client. If there are too many sessions, the client with the most
     /// loses some.
     pub fn open_session(&mut self, owner: u64) -> usize {
-        self.push(Operation::OpenSession { owner })
+        self.push_charges(Operation::OpenSession { owner }, &[])
     }
 
-    #[inline]
-    fn push(&mut self, operation: Operation) -> usize {
-        self.push_charges(operation, &[])
-    }
-
+    /// Adds an item that the handle with the number `handle` resolves.
     #[inline(always)]
+    fn push(&mut self, operation: Operation, handle: u32) -> usize {
+        let index = self.items.len();
+        self.items.push(Item::new(operation, handle, 0..0));
+        index
+    }
+
+    /// Adds an item that needs no handle.
     fn push_charges(&mut self, operation: Operation, charges: &[Charge]) -> usize {
         let from = self.charges.len();
         self.charges.extend_from_slice(charges);
-        let charges = from..self.charges.len();
-
-        self.items.push(Item {
-            operation,
-            charges,
-            stage: ItemStage::New,
-            deadline: None,
-            max_delay: MaxDelay::NONE,
-            is_tied_to_connection: false,
-            is_id_optional: false,
-            is_from_share: false,
-            is_denied_by_table: false,
-            attempt: Attempt::Unmarked,
-            fallback_cause: None,
-            is_reconciled: false,
-            capacity_retries: 0,
-            share_waits: 0,
-            step: None,
-        });
+        self.items.push(Item::new(operation, 0, from..self.charges.len()));
         self.items.len() - 1
     }
 
@@ -572,13 +482,13 @@ impl Requests {
 
     /// Adds an extension, settlement or cancellation of a reservation.
     pub fn update_reservation(&mut self, step: Step) -> usize {
-        let index = self.push(Operation::UpdateReservation);
+        let index = self.push_charges(Operation::UpdateReservation, &[]);
         if let Step::Prolong { totals: amounts, .. } | Step::Settle { amounts, .. } = &step
             && amounts.len() > METERS_MAX
         {
             // No reservation has this many meters, and no node could decode the step from the log.
             let error = CheckError::Refused(Refusal::UnknownMeter);
-            self.items[index].stage = ItemStage::Rejected(error);
+            self.items[index].reject(error);
         }
         self.with_step(index, step)
     }
@@ -601,7 +511,7 @@ impl Requests {
     /// Once the no-op is applied, this node has applied every earlier entry and can look the owner
     /// up again. If the no-op fails, so does the item.
     pub(crate) fn push_probe(&mut self, index: usize, batch: &mut CommandBatch) {
-        self.items[index].stage = ItemStage::Submitted(batch.commands.len());
+        self.items[index].submit(batch.commands.len(), false);
         // The all-zero permit id belongs to no limit, so releasing it changes nothing.
         batch.push(Command::Release(PermitId([0; 16])), Operands::default());
         self.api_restrictions.probing = Some(index);
@@ -612,9 +522,9 @@ impl Requests {
     #[inline]
     fn end_probe(&mut self) {
         if let Some(index) = self.api_restrictions.probing.take()
-            && let ItemStage::Applied(_) = self.items[index].stage
+            && let ItemStage::Applied(_) = self.items[index].stage()
         {
-            self.items[index].stage = ItemStage::New;
+            self.items[index].requeue();
             self.api_restrictions.has_probed = true;
         }
     }
@@ -668,5 +578,5 @@ fn is_order_independent(item: ItemView<'_>, state: &State) -> bool {
     };
     matches!(item.command(), Command::Check { .. })
         && item.is_charging()
-        && item.requests.charges[item.stored().charges.clone()].iter().all(can_use_share)
+        && item.charges().iter().all(can_use_share)
 }

@@ -25,7 +25,7 @@ use crate::{
 use super::decide::Decider;
 use super::denial_shortcut::RecentDenials;
 use super::pipeline::RequestPipeline;
-use super::request::{PartOutcome, Requests, ServiceView};
+use super::request::{PartOutcome, Requests};
 
 /// How many empty [`Requests`] a thread keeps for reuse. In a cluster, each of its connections may
 /// have a batch waiting.
@@ -259,18 +259,14 @@ fn begin<F: FnMut() -> Now>(
     clock: &mut DecisionClock<F>,
 ) -> bool {
     pipeline.read_at = clock.now().time;
-    {
-        let table = decider.service.state.table();
-        let view = ServiceView { loaded: &pipeline.loaded, pinned: &table.pin() };
-        for index in 0..requests.len() {
-            // An error is stored in the item.
-            let _ = decider.resolve(requests, index, view);
-        }
+    for index in 0..requests.len() {
+        // An error is stored in the item.
+        let _ = decider.resolve(requests, index, &pipeline.loaded);
     }
 
     if let Some(within) = decider.service.check.local.decision_timeout.get()
         && matches!(decider.cells.protocol(), Protocol::Http | Protocol::Resp)
-        && (0..requests.len()).any(|index| requests.item(index).has_fallback())
+        && requests.items().any(|item| item.has_fallback())
     {
         // Fallback begins three quarters of the way to the deadline, so a deadline at four thirds
         // of `within` yields a response after `within`.
@@ -294,9 +290,7 @@ fn finish<F: FnMut() -> Now>(
     clock: &mut DecisionClock<F>,
 ) {
     pipeline.finish(decider, clock, requests.len(), |decider, view, clock| {
-        for index in 0..requests.len() {
-            decider.decide(requests, index, view, clock);
-        }
+        decider.decide(requests, 0..requests.len(), view, clock);
         decider.end_batch();
         if decider.service.tail().is_watched() {
             decider.tail_requests(pipeline.caller, requests, view.loaded);

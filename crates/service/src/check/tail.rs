@@ -37,7 +37,7 @@ impl Decider {
         let caller = caller.unwrap_or(Caller::internal(protocol));
         let tail = self.service.tail();
         tail.for_each_watcher(&mut |sender| {
-            for item in (0..requests.len()).map(|index| requests.item(index)) {
+            for item in requests.items() {
                 if let Some(kind) = request_kind(item, protocol) {
                     FinishedItem { tail, caller, kind, item, loaded }.send(sender);
                 }
@@ -69,20 +69,17 @@ impl Tail<'_> {
 
 /// Returns `None` for a request that watchers do not see.
 fn request_kind(item: ItemView<'_>, protocol: Protocol) -> Option<RequestKind> {
-    let stored = item.stored();
-    Some(match stored.operation {
+    Some(match *item.operation() {
         Operation::OpenSession { .. } => return None,
         // These are Redis commands without a policy, such as `CL.THROTTLE` and `DEL`.
         Operation::CheckInline(_) | Operation::AmendInline(..) if protocol == Protocol::Resp => {
             return None;
         }
-        Operation::Check { .. } if stored.step.is_some() => RequestKind::Reserve,
+        Operation::Check { .. } if item.has_step() => RequestKind::Reserve,
         Operation::Check { intent: Intent::Peek, .. } | Operation::CheckInline(Intent::Peek) => {
             RequestKind::Peek
         }
-        Operation::Check { .. } | Operation::CheckOne { .. } | Operation::CheckInline(_) => {
-            RequestKind::Check
-        }
+        Operation::Check { .. } | Operation::CheckInline(_) => RequestKind::Check,
         Operation::Amend { amend, .. } | Operation::AmendInline(amend, _) => match amend {
             Amend::AddCost => RequestKind::Report,
             Amend::Set(_) => RequestKind::Set,
@@ -111,9 +108,7 @@ struct FinishedItem<'a> {
 impl FinishedItem<'_> {
     fn send(self, sender: &mut LineSender<'_>) {
         let watcher = sender.watcher;
-        // Such a check keeps only one value. It was not diverted from the fast path.
-        let is_abridged = matches!(self.item.stored().operation, Operation::CheckOne { .. });
-        if is_abridged || !watcher.has_capacity() && !watcher.selection.has_filter() {
+        if !watcher.has_capacity() && !watcher.selection.has_filter() {
             return sender.skip(self.parts());
         }
 
@@ -121,7 +116,7 @@ impl FinishedItem<'_> {
             return self.send_part(sender, 0, None);
         };
         let mut position = 0;
-        self.item.with_all_parts(handle, &mut |part| {
+        self.item.with_all_parts(&mut |part| {
             let identities = &self.loaded.identities;
             let values = RequestValues { handle, request: &part.request, identities };
             self.send_part(sender, position, Some(values));
@@ -130,10 +125,7 @@ impl FinishedItem<'_> {
     }
 
     fn parts(self) -> usize {
-        match &self.item.stored().operation {
-            Operation::Check { parts, .. } => parts.len(),
-            _ => 1,
-        }
+        self.item.part_count().max(1)
     }
 
     fn send_part(
@@ -167,9 +159,7 @@ impl FinishedItem<'_> {
             }
             ItemOutcome::Failed(error) if error.is_caller_error() => TailOutcome::Invalid,
             ItemOutcome::Failed(_) => TailOutcome::Error,
-            ItemOutcome::Amended(..) if self.item.stored().charges.is_empty() => {
-                TailOutcome::Unmatched
-            }
+            ItemOutcome::Amended(..) if self.item.charges().is_empty() => TailOutcome::Unmatched,
             ItemOutcome::Reservation(receipt) => match receipt.state {
                 ReservationState::Unknown => TailOutcome::Unmatched,
                 ReservationState::Denied => TailOutcome::Deny,
@@ -275,7 +265,7 @@ impl FinishedItem<'_> {
     fn amended_limits(self, handle: &Handle, readings: &[Reading]) -> Vec<TailLimit> {
         // The engine returns readings only for charges with counters. Local fallback returns one
         // for every charge, and a replay returns none.
-        let charges = self.item.operands().charges;
+        let charges = self.item.charges();
         let has_all = readings.len() == charges.len();
         let mut readings = readings.iter();
         let limits = charges.iter().filter_map(|charge| {

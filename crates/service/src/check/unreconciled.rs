@@ -188,7 +188,7 @@ impl UnreconciledRequest {
     ) -> Self {
         let totals = core.state.totals();
         let command = item.command();
-        let charges = item.operands().charges.to_vec();
+        let charges = item.charges().to_vec();
         let moves_units_without_cost = match command {
             Command::Amend { amend, .. } => amend.is_adjustment(),
             _ => matches!(command, Command::Reservation { .. }),

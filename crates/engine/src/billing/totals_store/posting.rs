@@ -29,9 +29,8 @@ use crate::billing::totals::{
     Gap, GapCause, SeriesId, Span, TotalsPosting, Window, page_of, to_epoch_secs, units_of_check,
 };
 use crate::charge::Charge;
-use crate::decision::{Decision, Reading};
+use crate::decision::{Reading, Verdict};
 use crate::growth_budget::GrowthBudget;
-use crate::key::Key;
 use crate::rules;
 use crate::time::Now;
 
@@ -67,27 +66,6 @@ pub(crate) fn saturating_signed(units: u64) -> i64 {
 }
 
 impl TotalsWriter {
-    /// Adds `units` to the customer's last total. Returns false, and adds nothing, unless that
-    /// total is current and the customer's name matches `name_mask`.
-    #[inline(never)]
-    pub(crate) fn try_add_to_last_total(
-        &self,
-        key: Key,
-        units: u64,
-        now: u32,
-        name_mask: u16,
-    ) -> bool {
-        let mut page = self.lock_page(page_of(key));
-        if let Some(customer) = page.as_mut().and_then(|page| page.get_mut(&key))
-            && customer.name_mask == Some(name_mask)
-            && let Some(last) = customer.totals.last_mut().filter(|last| last.window.contains(now))
-        {
-            last.units = last.units.saturating_add_unsigned(units);
-            return true;
-        }
-        false
-    }
-
     /// Adds `units` to the current total of `charge`, if its limit is retained.
     #[inline(always)]
     pub(crate) fn post_charge(
@@ -110,10 +88,10 @@ impl TotalsWriter {
         &self,
         charges: &[Charge],
         readings: &[Reading],
-        decision: &Decision,
+        verdict: Verdict,
+        now: Now,
         growth_budget: &GrowthBudget,
     ) {
-        let Decision { verdict, now, .. } = *decision;
         for (charge, reading) in charges.iter().zip(readings) {
             let units = units_of_check(charge, reading, verdict);
             if units == 0 || !self.bills(charge, verdict) {

@@ -1,5 +1,5 @@
 //! The first pass: decodes and authorizes each frame, and adds its request or its reply to a
-//! [`ReplyQueue`]. Most checks bypass this module, on the fast path in `plain`.
+//! [`ReplyQueue`].
 //!
 //! A request names a [`Handle`] of the policy by number. Each request is *resolved* at once, which
 //! means finding the counters that it affects.
@@ -8,7 +8,7 @@ use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 use tollkeeper_policy::{self as policy, Handle, Permissions, RequestPart};
-use tollkeeper_protocol::limits::{METERS_MAX, PROTOCOL_ERRORS_MAX, TIED_PERMITS_MAX};
+use tollkeeper_protocol::limits::{PROTOCOL_ERRORS_MAX, TIED_PERMITS_MAX};
 use tollkeeper_protocol::request::{self, Form, Release, Renew, Request, decode_item};
 use tollkeeper_protocol::reservation::Reserve;
 use tollkeeper_protocol::response::{ErrorAnswer, PingAnswer};
@@ -25,7 +25,7 @@ use crate::caller_limits::caller_limits;
 
 use super::error::{RequestError, encode_error, truncate_message};
 use super::queue::{QueuedReply, ReplyQueue, ReplySource};
-use super::values::{collect_costs, collect_minimums, with_values};
+use super::values::{collect_costs, collect_minimums, packed_values, with_values};
 use super::{Session, SessionContext, SessionState, TOO_MANY_ERRORS};
 
 /// A lower bound on `retry_timeout`, which is learned from deadlines that may have been nearly
@@ -34,9 +34,19 @@ const RETRY_TIMEOUT_MIN: Nanos = Nanos::from_millis(250);
 
 const NOT_ALLOWED: &str = "a client lacks permission for a request, or for its API";
 
+/// What a request says about its handling, besides the flags of its frame.
+#[derive(Clone, Copy, Default)]
+struct Options {
+    form: Form,
+    /// Whether the request's permit is released when the connection closes.
+    tied: bool,
+    /// How many nanoseconds the client waits for the reply.
+    timeout: Option<u64>,
+}
+
 impl Session {
     /// Queues one frame. Returns whether the frame gets a reply.
-    #[inline(never)]
+    #[inline(always)]
     pub(super) fn parse_frame<F: FnMut() -> Now>(
         &mut self,
         queue: &mut ReplyQueue,
@@ -50,12 +60,14 @@ impl Session {
         }
 
         let has_reply = message.wants_reply();
-        // `Request::decode` supports neither USAGE nor trailers, so both are tried when it fails.
-        let parsed = match Request::decode(&message) {
-            Ok(ref request) => self.parse_request(queue, context, call, &message, request),
-            Err(_) if message.op == Op::USAGE => self.handle_usage(queue, context, frame),
-            Err(_) if Trailer::is_in(&message) => self.parse_with_trailer(queue, context, frame),
-            Err(error) => Err(RequestError::Decode(error)),
+        let parsed = match message.op {
+            _ if Trailer::is_in(&message) => self.parse_with_trailer(queue, context, frame),
+            Op::CHECK => match request::Check::decode(&message, request::Intent::Charge) {
+                Ok(check) => self.add_check(queue, context, call, &message, &check),
+                Err(error) => Err(RequestError::Decode(error)),
+            },
+            Op::USAGE => self.handle_usage(queue, context, frame),
+            _ => self.parse_request(queue, context, call, &message),
         };
         if let Err(error) = parsed {
             context.tail_error(&self.client, message.op, error);
@@ -91,7 +103,7 @@ impl Session {
         if let Some(refund) = refund {
             queue.requests.item_mut(at).set_amend(refund);
             // A failure is recorded in the item.
-            let _ = context.decider.resolve(&mut queue.requests, at, context.view);
+            let _ = context.decider.resolve(&mut queue.requests, at, context.view.loaded);
         }
 
         if !request_id.is_empty()
@@ -182,14 +194,15 @@ impl Session {
         queue.push_encoded(|out| encode_error(&error.closing(), Envelope::Call(0), out));
     }
 
+    #[inline(never)]
     fn parse_request<F: FnMut() -> Now>(
         &mut self,
         queue: &mut ReplyQueue,
         context: &mut SessionContext<'_, F>,
         call: u64,
         message: &Message<'_>,
-        request: &Request<'_>,
     ) -> Result<(), RequestError> {
+        let request = &Request::decode(message).map_err(RequestError::Decode)?;
         let envelope = Envelope::Call(call);
         match *request {
             Request::Ping(ping) => {
@@ -227,9 +240,6 @@ impl Session {
         queue.replies.push(QueuedReply { call_id, source, op: message.op });
 
         for item in batch.items {
-            if context.parse_plain_check(self.client.cached_access(), queue, call_id, item) {
-                continue;
-            }
             let added = decode_item(&item)
                 .map_err(RequestError::Decode)
                 .and_then(|request| self.add_request(queue, context, call_id, &item, &request));
@@ -245,7 +255,39 @@ impl Session {
         }
     }
 
-    /// Authorizes, resolves and queues a request that the service has to decide.
+    /// Authorizes, resolves and queues a CHECK or a PEEK.
+    #[inline(always)]
+    fn add_check<F: FnMut() -> Now>(
+        &mut self,
+        queue: &mut ReplyQueue,
+        context: &mut SessionContext<'_, F>,
+        call_id: u64,
+        message: &Message<'_>,
+        check: &request::Check<'_>,
+    ) -> Result<(), RequestError> {
+        let access = self.client.cached_access();
+        check_permissions(access, message.op)?;
+        context.check_forwarding(check.no_forward)?;
+        let handle = context.allowed_handle(access, check.handle, check.layout)?;
+        let mut costs = None;
+        let costs = collect_costs(check.costs, handle, &mut costs)?;
+        let values = packed_values(handle, &check.values)?;
+        let at = queue.requests.check_packed(handle, values, costs, intent(check.intent, check.id));
+
+        let item = queue.requests.item_mut(at);
+        if message.flags.contains(Flags::MAY_FORGET_ID) {
+            item.set_id_optional();
+        }
+        if message.flags.contains(Flags::CAN_WAIT) {
+            // The client does the waiting, so only the policy bounds the delay.
+            item.set_max_delay(Nanos::new(u64::MAX));
+        }
+        let options = Options { form: check.form, tied: check.tied, timeout: check.deadline_nanos };
+        self.enqueue(queue, context, call_id, message, at, options)
+    }
+
+    /// Authorizes, resolves and queues any request that the service has to decide.
+    #[inline(never)]
     fn add_request<F: FnMut() -> Now>(
         &mut self,
         queue: &mut ReplyQueue,
@@ -254,6 +296,10 @@ impl Session {
         message: &Message<'_>,
         request: &Request<'_>,
     ) -> Result<(), RequestError> {
+        if let Request::Check(check) = request {
+            return self.add_check(queue, context, call_id, message, check);
+        }
+
         let access = self.client.cached_access();
         check_permissions(access, message.op)?;
         let requests = &mut queue.requests;
@@ -261,48 +307,49 @@ impl Session {
             requests.set_author(self.client.author());
         }
 
-        let mut form = Form::TERSE;
-        let mut tied = false;
-        let mut deadline_nanos = None;
+        let mut options = Options::default();
         let at = match *request {
-            Request::Check(ref check) => {
-                form = check.form;
-                tied = check.tied;
-                deadline_nanos = check.deadline_nanos;
-                context.add_check(access, requests, message, check)?
-            }
             Request::CheckInline(ref check) => {
                 context.check_forwarding(check.no_forward)?;
                 let charges: Result<Vec<Charge>, RequestError> =
                     check.limits.iter().map(|limit| context.inline_charge(&limit)).collect();
-                form = check.form;
-                tied = check.tied;
-                deadline_nanos = check.deadline_nanos;
+                options =
+                    Options { form: check.form, tied: check.tied, timeout: check.deadline_nanos };
                 requests.inline(&charges?, intent(check.intent, check.id))
             }
             Request::Reserve(ref reserve) => {
-                form = reserve.check.form;
-                deadline_nanos = reserve.check.deadline_nanos;
+                options.form = reserve.check.form;
+                options.timeout = reserve.check.deadline_nanos;
                 context.add_reserve(access, requests, reserve)?
             }
             Request::Session => requests.open_session(self.client.address_key()),
             _ => context.add_change(access, requests, message, request)?,
         };
+        self.enqueue(queue, context, call_id, message, at, options)
+    }
+
+    /// Resolves the request that was just added at the index `at`, and queues its reply.
+    #[inline(always)]
+    fn enqueue<F: FnMut() -> Now>(
+        &mut self,
+        queue: &mut ReplyQueue,
+        context: &mut SessionContext<'_, F>,
+        call_id: u64,
+        message: &Message<'_>,
+        at: usize,
+        Options { form, tied, timeout }: Options,
+    ) -> Result<(), RequestError> {
+        let requests = &mut queue.requests;
+        let attempt = match self.retry_timeout {
+            _ if message.flags.contains(Flags::LAST_TRY) => Attempt::Last,
+            Some(_) if message.wants_reply() => Attempt::NotLast,
+            _ => Attempt::Unmarked,
+        };
+        requests.item_mut(at).set_attempt(attempt);
+        self.set_deadline(requests, at, timeout.map(Nanos::new), context);
 
         // A request that fails to resolve already has its outcome, and gets no permit.
-        tied &= context.decider.resolve(requests, at, context.view).is_ok();
-        let is_last_attempt = message.flags.contains(Flags::LAST_TRY);
-        if deadline_nanos.is_some() || is_last_attempt || self.retry_timeout.is_some() {
-            let attempt = match self.retry_timeout {
-                _ if is_last_attempt => Attempt::Last,
-                Some(_) if message.wants_reply() => Attempt::NotLast,
-                _ => Attempt::Unmarked,
-            };
-            requests.item_mut(at).set_attempt(attempt);
-            self.set_deadline(requests, at, deadline_nanos.map(Nanos::new), context);
-        }
-
-        if tied {
+        if context.decider.resolve(requests, at, context.view.loaded).is_ok() && tied {
             if let Err(error) = self.ensure_tied_capacity(queue.tied_count, context) {
                 queue.requests.remove_last(at);
                 return Err(error);
@@ -323,6 +370,7 @@ impl Session {
     /// A read that waits for the log may block later reads. A retrying client's requests therefore
     /// need a timely response even without a deadline, or they would delay a last attempt that is
     /// sent behind them.
+    #[inline(always)]
     fn set_deadline<F: FnMut() -> Now>(
         &mut self,
         requests: &mut Requests,
@@ -367,35 +415,7 @@ impl Session {
     }
 }
 
-impl<F: FnMut() -> Now> SessionContext<'_, F> {
-    /// Adds a CHECK or a PEEK, and returns its index.
-    #[inline(always)]
-    fn add_check(
-        &self,
-        access: &Access,
-        requests: &mut Requests,
-        message: &Message<'_>,
-        check: &request::Check<'_>,
-    ) -> Result<usize, RequestError> {
-        self.check_forwarding(check.no_forward)?;
-        let handle = self.allowed_handle(access, check.handle, check.layout)?;
-        let mut costs = [0; METERS_MAX];
-        let costs = collect_costs(check.costs, handle, &mut costs)?;
-        let intent = intent(check.intent, check.id);
-        let at = with_values(handle, &check.values, |values| {
-            requests.check(handle, &policy::Request { values, costs }, intent)
-        })?;
-
-        if message.flags.contains(Flags::MAY_FORGET_ID) {
-            requests.item_mut(at).set_id_optional();
-        }
-        if message.flags.contains(Flags::CAN_WAIT) {
-            // The client does the waiting, so only the policy bounds the delay.
-            requests.item_mut(at).set_max_delay(Nanos::new(u64::MAX));
-        }
-        Ok(at)
-    }
-
+impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
     #[inline(always)]
     fn add_reserve(
         &self,
@@ -406,7 +426,7 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
         let Reserve { lease_nanos, at_least, ref check } = *reserve;
         self.check_forwarding(check.no_forward)?;
         let handle = self.allowed_handle(access, check.handle, check.layout)?;
-        let mut costs = [0; METERS_MAX];
+        let mut costs = None;
         let costs = collect_costs(check.costs, handle, &mut costs)?;
         let at_least = collect_minimums(at_least, handle)?;
 
@@ -455,7 +475,7 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
             }
             Request::Report(report) => {
                 let handle = self.allowed_handle(access, report.handle, report.layout)?;
-                let mut costs = [0; METERS_MAX];
+                let mut costs = None;
                 let costs = collect_costs(report.costs, handle, &mut costs)?;
                 let id = report.id.map(convert::request_id);
                 with_values(handle, &report.values, |values| {
@@ -485,18 +505,19 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
         })
     }
 
-    #[inline]
+    #[inline(always)]
     fn allowed_handle(
         &self,
         access: &Access,
         number: u32,
         layout: u64,
-    ) -> Result<&Handle, RequestError> {
+    ) -> Result<&'w Handle, RequestError> {
         let handle = lookup_handle(self.view.loaded, number, layout)?;
         if access.allows_api(handle) { Ok(handle) } else { Err(RequestError::ApiNotAllowed) }
     }
 
     /// Fails if the request must not be forwarded and another node is the leader.
+    #[inline(always)]
     fn check_forwarding(&self, no_forward: bool) -> Result<(), RequestError> {
         let leader = no_forward.then(|| self.decider.service.peers().other_leader()).flatten();
         leader.map_or(Ok(()), |leader| Err(RequestError::NotLeader(leader)))

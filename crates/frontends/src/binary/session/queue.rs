@@ -3,16 +3,14 @@
 use tollkeeper_engine::time::Timestamp;
 use tollkeeper_protocol::Op;
 use tollkeeper_protocol::request::Form;
-use tollkeeper_service::{DirectChecks, Requests};
+use tollkeeper_service::Requests;
 
 use super::error::RequestError;
-use super::plain_check::PlainCheck;
 
 /// The requests of one read, and the replies to write for them in order.
 #[derive(Default)]
 pub struct ReplyQueue {
     pub requests: Requests,
-    pub(super) direct: DirectChecks,
     pub(super) replies: Vec<QueuedReply>,
     pub(super) errors: Vec<RequestError>,
     /// Replies that were encoded during parsing, concatenated.
@@ -33,9 +31,14 @@ pub(super) struct QueuedReply {
     pub(super) op: Op,
 }
 
+impl QueuedReply {
+    /// Returns `false` if the request had the flag `NO_REPLY`.
+    pub(super) fn is_wanted(&self) -> bool {
+        !matches!(self.source, ReplySource::Request { no_reply: true, .. })
+    }
+}
+
 pub(super) enum ReplySource {
-    /// A plain check on a standalone node, which bypasses [`Requests`].
-    Direct(PlainCheck),
     /// An item of `requests`.
     Request { index: u32, form: Form, no_reply: bool },
     /// An index into `errors`, for a request that never reached the service.
@@ -49,7 +52,6 @@ pub(super) enum ReplySource {
 impl ReplyQueue {
     pub fn clear(&mut self) {
         self.requests.clear();
-        self.direct.clear();
         self.replies.clear();
         self.errors.clear();
         self.encoded.clear();
@@ -77,7 +79,6 @@ impl ReplyQueue {
     /// Returns whether any reply is a decision, as opposed to a pong or an acknowledgement.
     pub fn has_checks(&self) -> bool {
         self.replies.iter().any(|reply| match reply.source {
-            ReplySource::Direct(_) => true,
             ReplySource::Request { index, .. } => self.requests.item(index as usize).is_check(),
             _ => false,
         })
@@ -106,6 +107,7 @@ impl ReplyQueue {
     }
 
     /// Counts the queued replies that may be long.
+    #[inline]
     pub(super) fn long_replies(&self) -> usize {
         self.requests.len() + self.errors.len()
     }

@@ -1,7 +1,4 @@
 //! Shows a session's requests to the watchers of `tollkeeper tail`.
-//!
-//! Up to a watcher's rate, plain checks take the slow path, where they keep their values. The rest
-//! stay on the fast path, and only count as dropped lines.
 
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_protocol::Op;
@@ -12,17 +9,12 @@ use crate::Client;
 
 use super::SessionContext;
 use super::error::RequestError;
-use super::queue::{ReplyQueue, ReplySource};
+use super::queue::ReplyQueue;
 
 impl<F> SessionContext<'_, F> {
     /// Shows the requests of `queue`, whose replies have been written.
     #[cold]
     pub(super) fn tail_replies(&self, client: &Client, queue: &ReplyQueue) {
-        let sources = queue.replies.iter().map(|reply| &reply.source);
-        let direct = sources.filter(|source| matches!(source, ReplySource::Direct(_))).count();
-        if direct > 0 {
-            self.decider.service.tail().record_skipped(direct);
-        }
         if !queue.requests.is_empty() {
             self.decider.tail_requests(Some(caller(client)), &queue.requests, self.view.loaded);
         }
@@ -31,7 +23,7 @@ impl<F> SessionContext<'_, F> {
     /// Shows a request that never reached the service.
     #[cold]
     pub(super) fn tail_error(&self, client: &Client, op: Op, error: RequestError) {
-        if !self.is_watched {
+        if !self.decider.service.tail().is_watched() {
             return;
         }
         let loaded = self.view.loaded;

@@ -6,16 +6,18 @@
 
 use tollkeeper_policy::Handle;
 use tollkeeper_protocol::codec::{List, Sparse};
-use tollkeeper_protocol::limits::{METERS_MAX, SLOTS_MAX};
+use tollkeeper_protocol::limits::{LONG_VALUE_BYTES_MAX, METERS_MAX, SLOTS_MAX};
+use tollkeeper_service::PackedValues;
 
 use super::error::RequestError;
 
-/// Returns one cost per meter, with 0 for omitted meters, so `costs` must be zeroed. Without any
-/// costs, returns an empty slice, which the policy charges as one request.
+/// Returns one cost per meter, with 0 for omitted meters. `buffer` holds the costs. Without any costs,
+/// returns an empty slice, which the policy charges as one request.
+#[inline(always)]
 pub(super) fn collect_costs<'c>(
     sent: List<'_, u64>,
     handle: &Handle,
-    costs: &'c mut [u64; METERS_MAX],
+    buffer: &'c mut Option<[u64; METERS_MAX]>,
 ) -> Result<&'c [u64], RequestError> {
     let found = sent.len();
     let max = handle.meters().len();
@@ -25,6 +27,7 @@ pub(super) fn collect_costs<'c>(
     if found > max {
         return Err(RequestError::TooManyCosts { found, max });
     }
+    let costs = buffer.insert([0; METERS_MAX]);
     for (cost, to) in sent.iter().zip(costs.iter_mut()) {
         *to = cost;
     }
@@ -43,36 +46,29 @@ pub(super) fn collect_minimums(
     Ok(sent.iter().collect())
 }
 
-/// Most handles have at most this many slots. They use a smaller array, which is cheaper to
-/// initialize.
-const INLINE_SLOTS: usize = 4;
+/// Returns the values of a decoded request, if `handle` has a slot for each.
+#[inline(always)]
+pub(super) fn packed_values<'a>(
+    handle: &Handle,
+    sparse: &Sparse<'a>,
+) -> Result<PackedValues<'a>, RequestError> {
+    const _: () = assert!(LONG_VALUE_BYTES_MAX < u16::MAX as usize);
+
+    let slots = handle.slots().len();
+    let presence = sparse.presence();
+    if presence >> slots.min(SLOTS_MAX) != 0 {
+        return Err(RequestError::UnknownSlot { presence, slots });
+    }
+    Ok(PackedValues { presence: presence as u32, bytes: sparse.as_wire().unwrap_or_default() })
+}
 
 /// Calls `f` with one optional value per slot of `handle`.
-#[inline(always)]
 pub(super) fn with_values<'a, R>(
     handle: &Handle,
     sparse: &Sparse<'a>,
     f: impl FnOnce(&[Option<&'a [u8]>]) -> R,
 ) -> Result<R, RequestError> {
-    let slots = handle.slots().len();
-    let presence = sparse.presence();
-    if presence.checked_shr(slots as u32).is_some_and(|beyond| beyond != 0) {
-        return Err(RequestError::UnknownSlot { presence, slots });
-    }
-
-    let (mut small, mut all);
-    let values: &mut [_] = if slots <= INLINE_SLOTS {
-        small = [None; INLINE_SLOTS];
-        &mut small[..slots]
-    } else {
-        all = [None; SLOTS_MAX];
-        &mut all[..slots.min(SLOTS_MAX)]
-    };
-
-    for (slot, value) in sparse.iter() {
-        if let Some(to) = values.get_mut(slot) {
-            *to = Some(value);
-        }
-    }
-    Ok(f(values))
+    let mut all = [None; SLOTS_MAX];
+    packed_values(handle, sparse)?.with_slots(|values| all[..values.len()].copy_from_slice(values));
+    Ok(f(&all[..handle.slots().len().min(SLOTS_MAX)]))
 }

@@ -28,6 +28,7 @@ pub struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
+    #[inline]
     pub(crate) fn value(&self, slot: u16) -> Option<&'a [u8]> {
         self.values.get(usize::from(slot)).copied().flatten()
     }

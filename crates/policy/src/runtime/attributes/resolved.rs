@@ -78,11 +78,13 @@ impl Resolved {
 
     /// Returns the range of this request's charges in the buffer that
     /// [`Handle::resolve`](crate::Handle::resolve) appended to.
+    #[inline]
     pub fn charges(&self) -> Range<usize> {
         self.charges_at..self.charges_at + self.count
     }
 
     /// Returns the range of this request's limit indexes, one per charge and in the same order.
+    #[inline]
     pub fn limits(&self) -> Range<usize> {
         self.limits_at..self.limits_at + self.count
     }

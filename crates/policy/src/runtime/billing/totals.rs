@@ -253,7 +253,7 @@ impl Handle {
         context: &Context<'_>,
         scratch: &mut Scratch,
     ) -> Vec<(&Limit, GapScope)> {
-        let Scratch { route, calendars } = scratch;
+        let Scratch { route, calendars, .. } = scratch;
         let routed = self.facts(&part.request, context, route);
         let facts = routed.unwrap_or_else(|_| self.subject_facts(&part.request, context));
 
@@ -301,7 +301,7 @@ impl Handle {
         context: &Context<'_>,
         scratch: &mut Scratch,
     ) -> Vec<(&Limit, GapScope)> {
-        let Scratch { route, calendars } = scratch;
+        let Scratch { route, calendars, .. } = scratch;
         let routed = self.facts(request, context, route);
         let facts = routed.unwrap_or_else(|_| self.subject_facts(request, context));
         let limits = (0..).zip(&self.limits).filter(|(_, limit)| links.contains(&limit.id));
@@ -318,7 +318,7 @@ impl Handle {
         context: &Context<'_>,
         scratch: &mut Scratch,
     ) -> Vec<(&Limit, GapScope)> {
-        let Scratch { route, calendars } = scratch;
+        let Scratch { route, calendars, .. } = scratch;
         let routed = self.facts(request, context, route);
         let facts = routed.unwrap_or_else(|_| self.subject_facts(request, context));
         let indexes: Vec<u16> = skipped.iter().map(|skipped| skipped.limit).collect();

@@ -4,7 +4,7 @@
 ///
 /// That call takes as long as the rest of evaluating a condition. For an empty vector it takes 100
 /// ns, because of a masked load from the vector's dangling pointer.
-#[inline]
+#[inline(always)]
 pub(crate) fn bytes_equal(a: &[u8], b: &[u8]) -> bool {
     if a.len() != b.len() {
         return false;
@@ -22,7 +22,8 @@ pub(crate) fn bytes_equal(a: &[u8], b: &[u8]) -> bool {
         (Some(ends), Some(b_ends)) => {
             ends.map(u32::from_ne_bytes) == b_ends.map(u32::from_ne_bytes)
         }
-        _ => a.iter().zip(b).all(|(a, b)| a == b),
+        // The first, middle and last bytes cover a value of up to three bytes.
+        _ => a.is_empty() || [0, a.len() / 2, a.len() - 1].iter().all(|at| a[*at] == b[*at]),
     }
 }
 

@@ -8,12 +8,15 @@ use crate::runtime::attributes::request::{Facts, LimitLookup};
 use crate::runtime::collections::bit_set::BitSet;
 use crate::runtime::collections::deref_to_slice::deref_to_slice;
 use crate::runtime::limit::Limit;
+use crate::runtime::limit::plan::LimitsId;
 
 /// A handle's limits, with one entry per window, ordered by name and window. Precomputed flags let
 /// a check skip the features that no limit uses.
 #[derive(Clone)]
 pub struct Limits {
     pub(crate) list: Box<[Limit]>,
+    /// Must be replaced whenever `list` changes.
+    pub(crate) id: LimitsId,
     follows_calendar: bool,
     has_notifications: bool,
     has_totals: bool,
@@ -28,6 +31,7 @@ pub struct Limits {
 impl Limits {
     pub(crate) fn new(list: Vec<Limit>, by_api_index: Box<[Option<u16>]>) -> Self {
         Self {
+            id: LimitsId::unique(),
             follows_calendar: list.iter().any(|limit| limit.capacity.calendar.is_some()),
             has_notifications: list.iter().any(|limit| !limit.alerts.notify.is_empty()),
             has_totals: list.iter().any(|limit| limit.retention.keep.is_some()),

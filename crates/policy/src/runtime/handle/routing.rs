@@ -9,11 +9,8 @@ use crate::runtime::limit::key::write_endpoint;
 use crate::runtime::matching::regex::Case;
 use crate::runtime::matching::router::Router;
 
-use super::route_index::{Candidate, RouteIndex};
-
 #[derive(Clone)]
 pub struct Routing {
-    pub(crate) index: RouteIndex,
     /// `None` for most classes, because the caller knows the class and nothing else depends on the
     /// route.
     pub(crate) router: Option<Arc<Router>>,
@@ -58,16 +55,5 @@ impl Routing {
             &mut endpoint,
         );
         endpoint
-    }
-
-    #[inline(always)]
-    pub(in crate::runtime) fn limits_of_route<'a>(
-        &'a self,
-        matched: &'a [u64],
-    ) -> impl Iterator<Item = Candidate> {
-        match self.router {
-            Some(_) => self.index.limits(matched),
-            None => self.index.limits_of_known(matched),
-        }
     }
 }

@@ -130,7 +130,7 @@ impl Handle {
         context: &Context<'_>,
         scratch: &mut Scratch,
     ) -> Vec<u16> {
-        let Scratch { route, calendars } = scratch;
+        let Scratch { route, calendars, .. } = scratch;
         let Ok(facts) = self.facts(request, context, route) else { return Vec::new() };
         let mut cache = RequestCache::new(calendars);
 
@@ -155,7 +155,7 @@ impl Handle {
         context: &Context<'_>,
         scratch: &mut Scratch,
     ) -> Result<Explanation, ResolveError> {
-        let Scratch { route, calendars } = scratch;
+        let Scratch { route, calendars, .. } = scratch;
         let facts = self.facts(request, context, route)?;
         self.check_indeterminate(None, &facts, context)?;
 

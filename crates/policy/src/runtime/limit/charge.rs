@@ -1,17 +1,7 @@
 //! Computes the charge of one request on one limit: its key, quota, window and cost.
 //!
-//! Four paths produce a charge, and tests check that they agree. Each limit takes the first path
-//! that applies. A limit with an override always takes the last.
-//!
-//! | path | when it applies | work per request |
-//! | --- | --- | --- |
-//! | [`SingleLimit`] | the class has one limit, keyed by one attribute | one hash |
-//! | `Handle::resolve_fast` | all are prepared, with one-attribute keys | key, window, cost |
-//! | [`PreparedCharge`] | quota and cost depend only on the tier | the same, plus conditions |
-//! | [`Limit::charge`] | always; it also reports the errors | everything |
-//!
-//! [`SingleLimit`]: crate::runtime::handle::single_limit::SingleLimit
-//! [`PreparedCharge`]: crate::runtime::handle::prepared::PreparedCharge
+//! [`Limit::charge`] defines the result for every request. A [plan](super::plan) stores that result
+//! where it does not depend on the request's attributes, and a test checks that the two agree.
 
 use tollkeeper_engine::charge::{Charge, ChargeOn, Effect};
 use tollkeeper_engine::key::{Key, ValuesHash};
@@ -67,7 +57,7 @@ impl<'c> RequestCache<'c> {
     ///
     /// `key_group` must be the limit's. It is passed separately so that a cache hit does not touch
     /// the limit's memory.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn values_hash(
         &mut self,
         key_group: u16,
@@ -79,16 +69,6 @@ impl<'c> RequestCache<'c> {
         {
             return Some(hash);
         }
-        self.hash_values(key_group, limit, facts)
-    }
-
-    #[inline(never)]
-    fn hash_values(
-        &mut self,
-        key_group: u16,
-        limit: &Limit,
-        facts: &Facts<'_>,
-    ) -> Option<ValuesHash> {
         let hash = key::hash_parts(&limit.keys.space, &limit.keys.parts, facts)?;
         self.values_hash = Some((key_group, hash));
         Some(hash)

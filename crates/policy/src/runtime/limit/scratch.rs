@@ -1,12 +1,14 @@
 //! Reusable memory that lets requests be resolved without allocating.
 
 use super::calendar::CalendarCache;
+use super::plan::PlanCache;
 
 /// Buffers and caches that one thread reuses for all its requests.
 #[derive(Clone, Debug, Default)]
 pub struct Scratch {
     pub(crate) route: RouteBuffers,
     pub(crate) calendars: CalendarCache,
+    pub(crate) plans: PlanCache,
 }
 
 #[derive(Clone, Debug, Default)]

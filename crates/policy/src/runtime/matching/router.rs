@@ -10,11 +10,15 @@
 use crate::maxima::STEPS_MAX;
 use crate::path::normalize_method;
 use crate::runtime::collections::bit_set::set_bit;
+use crate::runtime::collections::bytes::bytes_equal;
 use crate::segment::SegmentTemplate;
 use crate::text::route::{PathSegment, Route};
 
 /// The cost of one comparison with a segment template, in the steps that [`STEPS_MAX`] bounds.
 const TEMPLATE_STEPS: u64 = 10;
+
+/// A node with at most this many literal children is searched linearly, which is faster.
+const LINEAR_SEARCH_MAX: usize = 8;
 
 /// Unique within one API.
 pub(crate) type RouteSetId = u16;
@@ -65,15 +69,30 @@ struct RouteEnd {
 
 impl RouteNode {
     /// Looks up `segment`, ignoring ASCII case. Literals are stored in lower case.
+    #[inline(always)]
     fn literal_child(&self, segment: &[u8]) -> Option<u32> {
-        let exact = self.literals.binary_search_by(|(literal, _)| (**literal).cmp(segment));
-        let found = match exact {
-            Err(_) if segment.iter().any(u8::is_ascii_uppercase) => {
-                let lower = || segment.iter().map(u8::to_ascii_lowercase);
-                self.literals.binary_search_by(|(literal, _)| literal.iter().copied().cmp(lower()))
+        if self.literals.len() <= LINEAR_SEARCH_MAX {
+            for (literal, child) in &self.literals {
+                if bytes_equal(literal, segment) {
+                    return Some(*child);
+                }
             }
-            exact => exact,
-        };
+        } else if let Ok(at) =
+            self.literals.binary_search_by(|(literal, _)| (**literal).cmp(segment))
+        {
+            return Some(self.literals[at].1);
+        }
+        self.literal_child_in_other_case(segment)
+    }
+
+    #[inline(never)]
+    fn literal_child_in_other_case(&self, segment: &[u8]) -> Option<u32> {
+        if self.literals.is_empty() || !segment.iter().any(u8::is_ascii_uppercase) {
+            return None;
+        }
+        let lower = || segment.iter().map(u8::to_ascii_lowercase);
+        let found =
+            self.literals.binary_search_by(|(literal, _)| literal.iter().copied().cmp(lower()));
         found.ok().map(|index| self.literals[index].1)
     }
 
@@ -163,16 +182,21 @@ impl Router {
         self.nodes.len()
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn normalize_method<'m>(&self, method: &'m [u8]) -> &'m [u8] {
         let is_distinct_head = self.distinguishes_head && method.eq_ignore_ascii_case(b"HEAD");
         if is_distinct_head { b"HEAD" } else { normalize_method(method) }
     }
 
     /// Returns `None` if no route names `method`. Only routes for any method match such a request.
-    #[inline]
+    #[inline(always)]
     fn index_of(&self, method: &[u8]) -> Option<u16> {
-        self.methods.iter().position(|known| **known == *method).map(|index| index as u16)
+        for (index, known) in (0..).zip(&self.methods) {
+            if bytes_equal(known, method) {
+                return Some(index);
+            }
+        }
+        None
     }
 
     fn add_method(&mut self, method: &[u8]) -> u16 {
@@ -207,9 +231,16 @@ impl Router {
 
     /// Overwrites `matched` with the bitmap of route sets that contain the request. `method` and
     /// `path` must be normalized.
+    #[inline(always)]
     pub(crate) fn mark_matches(&self, method: &[u8], path: &[u8], matched: &mut Vec<u64>) {
-        matched.clear();
-        matched.resize(self.words, 0);
+        match &mut matched[..] {
+            // Most APIs have at most 64 route sets, and a store is faster than `memset`.
+            [word] if self.words == 1 => *word = 0,
+            _ => {
+                matched.clear();
+                matched.resize(self.words, 0);
+            }
+        }
 
         let path = path.strip_prefix(b"/").unwrap_or(path);
         let rest = (!path.is_empty()).then_some(path);
@@ -337,32 +368,46 @@ impl Router {
     }
 
     /// Marks the matches at and below `node`. `rest` is `None` once the path has no segments left.
-    /// The recursion is at most `ROUTE_SEGMENTS_MAX` deep.
-    fn walk(&self, node: u32, rest: Option<&[u8]>, method: Option<u16>, matched: &mut [u64]) {
-        let node = &self.nodes[node as usize];
-        mark(&node.wildcard_ends, method, matched);
-        let Some(rest) = rest else {
-            mark(&node.ends, method, matched);
-            return;
-        };
-
-        if node.literals.is_empty() && node.any.is_none() && node.templates.is_empty() {
-            return;
-        }
-        let length = rest.iter().position(|byte| *byte == b'/').unwrap_or(rest.len());
-        let segment = &rest[..length];
-        let tail = rest.get(length + 1..);
-
-        if let Some(next) = node.literal_child(segment) {
-            self.walk(next, tail, method, matched);
-        }
-        for (template, next) in &node.templates {
-            if template.matches(segment) {
-                self.walk(*next, tail, method, matched);
+    /// Only parameters recurse, at most `ROUTE_SEGMENTS_MAX` deep.
+    fn walk(
+        &self,
+        mut node: u32,
+        mut rest: Option<&[u8]>,
+        method: Option<u16>,
+        matched: &mut [u64],
+    ) {
+        loop {
+            let current = &self.nodes[node as usize];
+            mark(&current.wildcard_ends, method, matched);
+            let Some(path) = rest else { return mark(&current.ends, method, matched) };
+            let has_parameters = current.any.is_some() || !current.templates.is_empty();
+            if current.literals.is_empty() && !has_parameters {
+                return;
             }
+
+            let length = path.iter().position(|byte| *byte == b'/').unwrap_or(path.len());
+            let segment = &path[..length];
+            rest = path.get(length + 1..);
+            if has_parameters {
+                self.walk_parameters(current, segment, rest, method, matched);
+            }
+            let Some(child) = current.literal_child(segment) else { return };
+            node = child;
         }
-        if let Some(any) = node.any {
-            self.walk(any, tail, method, matched);
+    }
+
+    #[inline(never)]
+    fn walk_parameters(
+        &self,
+        node: &RouteNode,
+        segment: &[u8],
+        rest: Option<&[u8]>,
+        method: Option<u16>,
+        matched: &mut [u64],
+    ) {
+        let templates = node.templates.iter().filter(|(template, _)| template.matches(segment));
+        for child in templates.map(|(_, child)| *child).chain(node.any) {
+            self.walk(child, rest, method, matched);
         }
     }
 }
@@ -462,6 +507,7 @@ impl RouteSearch<'_> {
     }
 }
 
+#[inline(always)]
 fn mark(ends: &[RouteEnd], method: Option<u16>, matched: &mut [u64]) {
     for end in ends {
         if end.method.is_none() || end.method == method {

@@ -25,7 +25,7 @@ impl Handle {
         cost: u64,
         request: &Request<'_>,
         context: &Context<'_>,
-        Scratch { route, calendars }: &mut Scratch,
+        Scratch { route, calendars, .. }: &mut Scratch,
     ) -> Option<UtcTime> {
         let limit = self.limits.get(usize::from(limit))?;
         let overrides = context.overrides.filter(|overrides| overrides.has_override(limit.id))?;

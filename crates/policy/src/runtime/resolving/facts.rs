@@ -129,7 +129,7 @@ impl Handle {
     /// Returns whether [`Self::account_and_tier`] can return anything.
     #[inline]
     pub fn has_account_or_tier(&self) -> bool {
-        self.account.is_some() || !self.tiers.is_empty() || self.slot(ACCOUNT).is_some()
+        self.has_account_or_tier
     }
 
     /// Returns the request's account and tier, each only if the policy reads it.
@@ -205,6 +205,7 @@ impl Handle {
     ///
     /// The length is not checked, because a client must not be able to make a limit fail by padding
     /// the path. Each frontend bounds what it reads.
+    #[inline(always)]
     fn route_value<'r>(
         &self,
         request: &Request<'r>,

@@ -3,14 +3,12 @@
 //! | Entry point | Used for |
 //! | --- | --- |
 //! | [`Handle::resolve`] | A check against every limit that applies |
-//! | [`Handle::resolve_fast`] | The same, if prepared charges are sufficient |
 //! | [`Handle::resolve_named`] | A check against limits that the caller names |
 //! | [`Handle::resolve_report`] | The outcome of a request that was already served |
 //!
 //! Each appends to two buffers that the caller owns: `charges`, and `limits`, which holds the index
-//! of each charge's limit. Resolving a check is on the hot path. It hashes only key values, and
-//! does not allocate once the buffers have grown. See [`charge`](crate::runtime::limit::charge) for
-//! a comparison of the paths that build a charge.
+//! of each charge's limit. Resolving a check is on the hot path. It follows a
+//! [plan](crate::runtime::limit::plan), and does not allocate once the plan is compiled.
 //!
 //! # Reports
 //!
@@ -34,15 +32,13 @@
 
 use tollkeeper_engine::charge::{CHARGES_MAX, Charge, ChargeOn, CostSharing};
 use tollkeeper_engine::delay::MaxDelay;
-use tollkeeper_engine::key::{Key, ValuesHash};
-use tollkeeper_engine::kinds::Boundaries;
 use tollkeeper_engine::quota::{Quota, UNITS_MAX};
 use tollkeeper_engine::reservation::{
     self, Amount, Meter, ReservationTerms, Step, WeightedPart, Weights,
 };
-use tollkeeper_engine::time::{Nanos, UtcTime};
+use tollkeeper_engine::time::Nanos;
 
-use crate::maxima::{KEY_VALUE_BYTES_MAX, METERS_MAX};
+use crate::maxima::METERS_MAX;
 use crate::runtime::attributes::request::{
     BadSlot, Facts, METHOD_SLOT, PATH_SLOT, Request, RequestPart, ValueProblem,
 };
@@ -50,10 +46,8 @@ use crate::runtime::attributes::resolved::{ResolveError, Resolved, UnusableAttri
 use crate::runtime::handle::Handle;
 use crate::runtime::handle::limits::Limits;
 use crate::runtime::handle::meters::Meters;
-use crate::runtime::handle::prepared::MissingFields;
-use crate::runtime::handle::route_index::Candidate;
 use crate::runtime::limit::Limit;
-use crate::runtime::limit::charge::{ChargeError, Context, RequestCache, RequestCharges, cost_of};
+use crate::runtime::limit::charge::{ChargeError, Context, RequestCache, RequestCharges};
 use crate::runtime::limit::scratch::{RouteBuffers, Scratch};
 use crate::text::document::REQUESTS;
 use crate::text::keywords::Mode;
@@ -103,7 +97,6 @@ impl Handle {
     /// Appends a charge for each limit that applies to the request, ordered by limit name and then
     /// by fallback. Appends nothing on error, or if a rule decides the request (see
     /// [`Resolved::rule`]).
-    #[inline]
     pub fn resolve(
         &self,
         request: &Request<'_>,
@@ -112,25 +105,34 @@ impl Handle {
         charges: &mut Vec<Charge>,
         limits: &mut Vec<u16>,
     ) -> Result<Resolved, ResolveError> {
-        let charges_at = charges.len();
-        let limits_at = limits.len();
-        let mut resolved = Resolved::empty(charges_at, limits_at);
-
-        match self.append(request, context, scratch, charges, limits, &mut resolved) {
-            Ok(()) if charges.len() - charges_at <= CHARGES_MAX => {
-                resolved.count = charges.len() - charges_at;
-                Ok(resolved)
-            }
-            result => {
-                let found = charges.len() - charges_at;
-                charges.truncate(charges_at);
-                limits.truncate(limits_at);
-                Err(result.err().unwrap_or(ResolveError::TooManyLimits { found }))
-            }
-        }
+        let mut resolved = None;
+        self.resolve_into(request, context, scratch, charges, limits, &mut resolved).copied()
     }
 
-    #[inline]
+    /// Like [`Self::resolve`], but builds the result in place, which saves a check from copying it.
+    /// `resolved` is unspecified after an error.
+    #[inline(always)]
+    pub fn resolve_into<'r>(
+        &self,
+        request: &Request<'_>,
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+        charges: &mut Vec<Charge>,
+        limits: &mut Vec<u16>,
+        resolved: &'r mut Option<Resolved>,
+    ) -> Result<&'r Resolved, ResolveError> {
+        let resolved = resolved.insert(Resolved::empty(charges.len(), limits.len()));
+        let appended = self.append(request, context, scratch, charges, limits, resolved);
+        let found = charges.len() - resolved.charges_at;
+        if appended.is_ok() && found <= CHARGES_MAX {
+            resolved.count = found;
+            return Ok(resolved);
+        }
+        resolved.discard(charges, limits);
+        Err(appended.err().unwrap_or(ResolveError::TooManyLimits { found }))
+    }
+
+    #[inline(always)]
     fn append(
         &self,
         request: &Request<'_>,
@@ -140,7 +142,7 @@ impl Handle {
         limits: &mut Vec<u16>,
         resolved: &mut Resolved,
     ) -> Result<(), ResolveError> {
-        let Scratch { route, calendars } = scratch;
+        let Scratch { route, calendars, plans } = scratch;
         let facts = self.facts(request, context, route)?;
         resolved.tier = facts.tier;
         if self.slots.declares_attributes() {
@@ -159,53 +161,21 @@ impl Handle {
             self.limits.check_address(slot, &facts, context)?;
         }
 
+        let steps = plans.steps(self.limits.id, &self.limits, &facts, context.calendar, calendars);
         let mut cache = RequestCache::new(calendars);
-        let row = self.prepared.for_tier(facts.tier);
-        for Candidate { index, has_conditions } in self.routing.limits_of_route(facts.matched) {
-            let Some(limit) = self.limits.get(index) else { break };
-            if has_conditions && !limit.scope.includes(&facts) {
+        for step in steps {
+            let Some(limit) = self.limits.get(usize::from(step.index)) else { break };
+            if step.has_conditions && !limit.scope.includes(&facts) {
                 continue;
             }
-
-            if let Some(prepared) = row.get(index)
-                && prepared.append_to(charges, limit, &facts, context, &mut cache)
+            if step.append_charge(limit, &facts, context, &mut cache, charges).is_some()
+                || append_computed(
+                    limit, step.index, &facts, context, &mut cache, charges, resolved,
+                )?
             {
                 resolved.unmatched = false;
-                limits.push(index as u16);
-                continue;
+                limits.push(step.index);
             }
-
-            match limit.charge_for_check(&facts, context, &mut cache) {
-                Ok(Some(charge)) => {
-                    resolved.has_zero_cost |=
-                        limit.pricing.is_zero_cost(charge.effect, charge.cost);
-                    charges.push(charge);
-                }
-                Ok(None) => {
-                    // A limit that is off or free still counts as a match. Otherwise its tables
-                    // exclude the request.
-                    resolved.unmatched &=
-                        limit.mode != Mode::Off && !limit.pricing.is_zero_cost_check(&facts);
-                    resolved.is_unbilled |= limit.may_miss_totals(&facts, context);
-                    continue;
-                }
-                Err(error @ ChargeError::Value(bad)) => {
-                    resolved.unmatched = false;
-                    if limit.is_optional_for_check(bad.problem, &facts, context) {
-                        continue;
-                    }
-                    let unusable =
-                        handle_unusable_value(limit, index as u16, bad, &facts, context)?;
-                    resolved.unusable_attribute = resolved.unusable_attribute.or(unusable);
-                    resolved.is_unbillable |= limit.may_miss_totals_on(&error);
-                    continue;
-                }
-                Err(ChargeError::CostTooLarge(found)) => {
-                    return Err(ResolveError::CostTooLarge { limit: index as u16, found });
-                }
-            }
-            resolved.unmatched = false;
-            limits.push(index as u16);
         }
 
         if self.limits.has_chains() {
@@ -248,7 +218,7 @@ impl Handle {
         let charges_at = charges.len();
         let limits_at = limits.len();
 
-        let Scratch { route, calendars } = scratch;
+        let Scratch { route, calendars, .. } = scratch;
         let facts = self.facts_with_optional_route(request, context, route)?;
         if self.slots.declares_attributes() {
             self.check_indeterminate(Some(named), &facts, context)?;
@@ -313,73 +283,6 @@ impl Handle {
         }
     }
 
-    /// The fast path of [`Self::resolve`], for a handle whose limits all apply to every request,
-    /// have prepared charges, and are keyed by one attribute or have no counter.
-    ///
-    /// The caller must ensure that no override affects the limits. `value` returns the attribute in
-    /// a slot, and `calendar` is [`Context::calendar`].
-    ///
-    /// Returns `None` if the request needs [`Self::resolve`]. The caller must then discard anything
-    /// that was appended.
-    #[inline(always)]
-    pub fn resolve_fast<'v>(
-        &self,
-        value: impl Fn(u16) -> Option<&'v [u8]>,
-        costs: &[u64],
-        calendar: UtcTime,
-        scratch: &mut Scratch,
-        charges: &mut Vec<Charge>,
-        limits: &mut Vec<u16>,
-    ) -> Option<()> {
-        let is_plain = self.routing.index.all_apply_to_known
-            && self.routing.router.is_none()
-            && self.rules.scopes.is_empty()
-            && self.account.is_none()
-            && self.slots.declared.is_empty()
-            && self.slots.address.is_none();
-        if !is_plain {
-            return None;
-        }
-
-        let tier = match self.tiers.slot {
-            Some(slot) => value(slot).map_or(self.tiers.default, |name| self.tiers.index_of(name)),
-            None => None,
-        };
-        let row = self.prepared.for_tier(tier);
-        if row.is_empty() || !row.iter().all(|prepared| prepared.is_fast_path) {
-            return None;
-        }
-
-        // Consecutive limits are often keyed by the same attribute, and share its hash.
-        let mut last_hashed: Option<(u16, ValuesHash)> = None;
-        for (index, prepared) in row.iter().enumerate() {
-            let key = match (prepared.missing, last_hashed) {
-                (MissingFields::Nothing, _) => Key::NONE,
-                (_, Some((slot, hash))) if slot == prepared.key_slot => prepared.mask.key(hash),
-                _ => {
-                    let value = value(prepared.key_slot);
-                    let value = value.filter(|value| value.len() <= KEY_VALUE_BYTES_MAX)?;
-                    let hash = self.limits.get(index)?.keys.space.hash_one(value);
-                    last_hashed = Some((prepared.key_slot, hash));
-                    prepared.mask.key(hash)
-                }
-            };
-
-            let window = match prepared.missing {
-                MissingFields::KeyAndWindow(_) => {
-                    Some(self.limits.static_calendar_window(index, calendar, scratch)?)
-                }
-                _ => None,
-            };
-
-            let amount = costs.get(usize::from(prepared.meter));
-            let cost = cost_of(amount, prepared.charge.cost, prepared.default_cost).ok()?;
-            prepared.complete(charges, key, cost, window);
-            limits.push(index as u16);
-        }
-        Some(())
-    }
-
     /// Appends a charge for each limit that counts the report, considering only `named` if it is
     /// given. Appends nothing on error.
     ///
@@ -407,7 +310,7 @@ impl Handle {
         charges: &mut Vec<Charge>,
         limits: &mut Vec<u16>,
     ) -> Result<ResolvedReport, ResolveError> {
-        let Scratch { route, calendars } = scratch;
+        let Scratch { route, calendars, .. } = scratch;
         let facts = self.facts_with_optional_route(request, context, route)?;
         let is_named = named.is_some();
         if self.slots.declares_attributes() {
@@ -621,6 +524,46 @@ impl Handle {
     }
 }
 
+/// Appends the charge of a check on the limit at `index`, which the plan could not prepare. Returns
+/// whether the request has a charge there, and records in `resolved` why not.
+#[inline(never)]
+fn append_computed(
+    limit: &Limit,
+    index: u16,
+    facts: &Facts<'_>,
+    context: &Context<'_>,
+    cache: &mut RequestCache<'_>,
+    charges: &mut Vec<Charge>,
+    resolved: &mut Resolved,
+) -> Result<bool, ResolveError> {
+    match limit.charge_for_check(facts, context, cache) {
+        Ok(Some(charge)) => {
+            resolved.has_zero_cost |= limit.pricing.is_zero_cost(charge.effect, charge.cost);
+            charges.push(charge);
+            return Ok(true);
+        }
+        Ok(None) => {
+            // A limit that is off or free still counts as a match. Otherwise its tables exclude the
+            // request.
+            resolved.unmatched &=
+                limit.mode != Mode::Off && !limit.pricing.is_zero_cost_check(facts);
+            resolved.is_unbilled |= limit.may_miss_totals(facts, context);
+        }
+        Err(ChargeError::Value(bad))
+            if limit.is_optional_for_check(bad.problem, facts, context) =>
+        {
+            resolved.unmatched = false;
+        }
+        Err(error) => {
+            resolved.unmatched = false;
+            let unusable = handle_charge_error(limit, index, error, facts, context)?;
+            resolved.unusable_attribute = resolved.unusable_attribute.or(unusable);
+            resolved.is_unbillable |= limit.may_miss_totals_on(&error);
+        }
+    }
+    Ok(false)
+}
+
 #[inline(always)]
 fn handle_charge_error(
     limit: &Limit,
@@ -649,21 +592,6 @@ fn handle_unusable_value(
         Mode::Enforce => Err(ResolveError::BadAttribute { limit: Some(index), slot, problem }),
         Mode::Shadow => Ok(Some(UnusableAttribute { limit: index, slot })),
         Mode::Off => Ok(None),
-    }
-}
-
-impl Limits {
-    /// Returns the current window of a calendar limit whose boundaries do not depend on the
-    /// request.
-    #[inline(never)]
-    fn static_calendar_window(
-        &self,
-        index: usize,
-        now: UtcTime,
-        scratch: &mut Scratch,
-    ) -> Option<Boundaries> {
-        let calendar = self.get(index)?.capacity.calendar.as_ref()?;
-        calendar.window_at(&Facts::for_tier(None), now, &mut scratch.calendars).ok()
     }
 }
 

@@ -123,7 +123,7 @@ impl Handle {
         if self.limits.iter().all(|limit| limit.pricing.status_slot.is_none()) {
             return Ok(());
         }
-        let Scratch { route, calendars } = scratch;
+        let Scratch { route, calendars, .. } = scratch;
         let facts = self.facts_with_optional_route(request, context, route)?;
         let mut cache = RequestCache::new(calendars);
 

@@ -5,7 +5,7 @@ pub(crate) mod template;
 
 pub(crate) mod reply;
 
-mod quantities;
+pub(super) mod quantities;
 
 pub(crate) mod structured;
 

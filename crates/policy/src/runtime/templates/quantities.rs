@@ -6,7 +6,7 @@
 use core::fmt::{self, Write};
 
 use tollkeeper_engine::decision::Reading;
-use tollkeeper_engine::kinds::{Fill, NextUnit, UNLIMITED};
+use tollkeeper_engine::kinds::{Fill, NextUnit, UNLIMITED, finite};
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::time::{Nanos, Now};
 
@@ -18,6 +18,32 @@ const NANOS_PER_MILLI: u64 = 1_000_000;
 const MILLIS_PER_MINUTE: u64 = 60_000;
 
 impl Field {
+    /// Returns the value of a field that [is an integer](Self::is_integer), or `None` if `reading`
+    /// has no such value. An unlimited number is absent.
+    #[inline(always)]
+    pub(crate) fn integer(self, reading: &Reading, now: Now) -> Option<u64> {
+        match self {
+            Self::Limit => finite(reading.limit()),
+            Self::Remaining => finite(reading.remaining()),
+            Self::Used => used(reading).and_then(finite),
+            Self::Cost => Some(reading.cost),
+            Self::Reset(time_format) | Self::Next(time_format) => {
+                Some(time_format.integer(self.duration(reading)?, now))
+            }
+            Self::Rate(_) => None,
+        }
+    }
+
+    /// Returns the duration that a time field shows.
+    #[inline(always)]
+    fn duration(self, reading: &Reading) -> Option<Nanos> {
+        match self {
+            Self::Reset(_) if reading.limit() != UNLIMITED => reading.refilled_after(),
+            Self::Next(_) if let NextUnit::After(after) = reading.next_unit() => Some(after),
+            _ => None,
+        }
+    }
+
     /// Writes this field of `reading`. Returns false, and writes nothing, if the field has no
     /// value.
     pub(crate) fn write(
@@ -26,49 +52,25 @@ impl Field {
         now: Now,
         out: &mut impl Write,
     ) -> Result<bool, fmt::Error> {
-        match self {
-            Self::Limit => return write_units(Some(reading.limit()), out),
-            Self::Remaining => return write_units(Some(reading.remaining()), out),
-            Self::Used => return write_units(used(reading), out),
-            Self::Cost => write_number(reading.cost, out)?,
-            Self::Rate(time) => match &reading.quota {
-                Quota::Bucket(bucket) => {
-                    let (units, window) = bucket.rate();
-                    let thousandths = u128::from(units) * u128::from(time.get()) * 1000;
-                    write_thousandths(thousandths / u128::from(window.get()), out)?;
-                }
-                _ => return Ok(false),
-            },
-            Self::Reset(time_format) => {
-                match reading.refilled_after().filter(|_| !is_unlimited(reading)) {
-                    Some(after) => time_format.write(after, now, out)?,
-                    None => return Ok(false),
-                }
+        let written = match (self, &reading.quota) {
+            (Self::Rate(time), Quota::Bucket(bucket)) => {
+                let (units, window) = bucket.rate();
+                let thousandths = u128::from(units) * u128::from(time.get()) * 1000;
+                Some(write_thousandths(thousandths / u128::from(window.get()), out))
             }
-            Self::Next(time_format) => match reading.next_unit() {
-                NextUnit::After(after) => time_format.write(after, now, out)?,
-                NextUnit::All | NextUnit::Unknown => return Ok(false),
-            },
-        }
-        Ok(true)
+            (Self::Reset(time_format) | Self::Next(time_format), _) => {
+                self.duration(reading).map(|after| time_format.write(after, now, out))
+            }
+            _ => self.integer(reading, now).map(|number| write_number(number, out)),
+        };
+        Ok(written.transpose()?.is_some())
     }
 }
 
 /// Writes a number in decimal, without the overhead of `write!`.
 #[inline]
-pub(super) fn write_number(number: u64, out: &mut impl Write) -> fmt::Result {
+pub(crate) fn write_number(number: u64, out: &mut impl Write) -> fmt::Result {
     out.write_str(itoa::Buffer::new().format(number))
-}
-
-fn is_unlimited(reading: &Reading) -> bool {
-    reading.limit() == UNLIMITED
-}
-
-/// Returns false for an absent or unlimited number.
-fn write_units(units: Option<u64>, out: &mut impl Write) -> Result<bool, fmt::Error> {
-    let Some(units) = units.filter(|units| *units != UNLIMITED) else { return Ok(false) };
-    write_number(units, out)?;
-    Ok(true)
 }
 
 fn used(reading: &Reading) -> Option<u64> {
@@ -79,22 +81,30 @@ fn used(reading: &Reading) -> Option<u64> {
 }
 
 impl TimeFormat {
-    /// Writes the duration `after`, or the time that is `after` from `now`. Rounds up, so that a
-    /// client never retries too early.
-    pub(crate) fn write(self, after: Nanos, now: Now, out: &mut impl Write) -> fmt::Result {
+    /// Returns the duration `after`, or the time that is `after` from `now`, in the smallest unit
+    /// that this format shows. Rounds up, so that a client never retries too early.
+    #[inline(always)]
+    pub(crate) fn integer(self, after: Nanos, now: Now) -> u64 {
         let at = now.utc.after(after);
-        let millis = |nanos: u64| nanos.div_ceil(NANOS_PER_MILLI);
-
         match self {
-            Self::Seconds => write_number(after.as_secs_ceil(), out),
-            Self::Millis => write_number(millis(after.get()), out),
-            Self::Decimal => write_thousandths(millis(after.get()).into(), out),
-            Self::Epoch => write_number(at.as_secs_ceil(), out),
-            Self::EpochMillis => write_number(millis(at.as_nanos()), out),
-            Self::EpochDecimal => write_thousandths(millis(at.as_nanos()).into(), out),
-            Self::Rfc3339 => datetime::write_rfc3339(at.as_secs_ceil(), out),
-            Self::Go => write_go_duration(millis(after.get()), out),
-            Self::HttpDate => datetime::write_http_date(at.as_secs_ceil(), out),
+            Self::Seconds => after.as_secs_ceil(),
+            Self::Epoch | Self::Rfc3339 | Self::HttpDate => at.as_secs_ceil(),
+            Self::Millis | Self::Decimal | Self::Go => after.get().div_ceil(NANOS_PER_MILLI),
+            Self::EpochMillis | Self::EpochDecimal => at.as_nanos().div_ceil(NANOS_PER_MILLI),
+        }
+    }
+
+    /// Writes the result of [`Self::integer`] in this format.
+    pub(crate) fn write(self, after: Nanos, now: Now, out: &mut impl Write) -> fmt::Result {
+        let value = self.integer(after, now);
+        match self {
+            Self::Seconds | Self::Millis | Self::Epoch | Self::EpochMillis => {
+                write_number(value, out)
+            }
+            Self::Decimal | Self::EpochDecimal => write_thousandths(value.into(), out),
+            Self::Rfc3339 => datetime::write_rfc3339(value, out),
+            Self::Go => write_go_duration(value, out),
+            Self::HttpDate => datetime::write_http_date(value, out),
         }
     }
 }

@@ -5,7 +5,7 @@ use tollkeeper_engine::decision::Verdict;
 use crate::text::field::{Field, TimeFormat};
 use crate::text::keywords::{BodyType, Pick};
 
-use super::template::{Placeholder, Quantity, ShownLimit, Template};
+use super::template::{Placeholder, Quantity, ShownLimit, Template, TemplatePart};
 
 pub(crate) const CONTENT_TYPE: &str = "Content-Type";
 
@@ -21,6 +21,45 @@ pub(crate) struct ReplyTemplates {
     pub(crate) body_type: BodyType,
     /// The index of `Content-Type` in `headers`, if the policy sets that header.
     pub(crate) content_type: Option<usize>,
+    /// The result of [`Self::compile`]: the headers to send, by whether the request is denied and
+    /// whether a limit warns.
+    pub(crate) layouts: [[Box<[CompiledHeader]>; 2]; 2],
+    pub(crate) has_warnings: bool,
+    /// Whether a template shows an attribute or the tier.
+    pub(crate) shows_request: bool,
+}
+
+/// A header that one kind of reply sends, unless a placeholder has no value.
+#[derive(Clone, Debug)]
+pub(crate) struct CompiledHeader {
+    /// The index in [`ReplyTemplates::headers`].
+    pub(crate) index: usize,
+    pub(crate) value: HeaderValue,
+}
+
+/// A header's value. Integers are most common, and need neither a template nor escaping.
+#[derive(Clone, Debug)]
+pub(crate) enum HeaderValue {
+    Integer(ShownLimit, Field),
+    RetryAfter(TimeFormat),
+    Text(Template),
+}
+
+impl HeaderValue {
+    fn new(template: &Template) -> Self {
+        if let [TemplatePart::Value { placeholder, .. }] = template.parts[..] {
+            match placeholder {
+                Placeholder::Limit(shown, Quantity::Field(field)) if field.is_integer() => {
+                    return Self::Integer(shown, field);
+                }
+                Placeholder::RetryAfter(time_format) if time_format.is_integer() => {
+                    return Self::RetryAfter(time_format);
+                }
+                _ => {}
+            }
+        }
+        Self::Text(template.clone())
+    }
 }
 
 /// The limits that a placeholder may show, and how to pick one of them.
@@ -98,6 +137,21 @@ impl ReplyHeader {
 }
 
 impl ReplyTemplates {
+    /// Derives from the templates what every reply would otherwise have to work out.
+    pub(crate) fn compile(&mut self) {
+        let layout = |verdict, warns| {
+            let headers = self.headers.iter().enumerate().filter_map(|(index, header)| {
+                let value = HeaderValue::new(header.template_for(verdict, warns)?);
+                Some(CompiledHeader { index, value })
+            });
+            headers.collect()
+        };
+        self.layouts = [Verdict::Allow, Verdict::Deny]
+            .map(|verdict| [false, true].map(|warns| layout(verdict, warns)));
+        self.has_warnings = self.headers.iter().any(|header| header.warned.is_some());
+        self.shows_request = self.shows_tier() || self.attributes().next().is_some();
+    }
+
     pub(crate) fn header_names(&self) -> impl ExactSizeIterator<Item = &str> {
         self.headers.iter().map(|header| &*header.name)
     }

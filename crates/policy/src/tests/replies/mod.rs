@@ -157,6 +157,9 @@ fn all_headers_of_a_draft_agree_on_the_rate_of_a_fast_bucket() {
         let policy =
             policy(&format!("headers.preset = '{preset}'\nlimit.a.bucket = '100/s burst 10'"));
         let reply = Caller::new(&policy).check(1);
-        assert_eq!(reply.rendered.headers().flatten().collect::<Vec<_>>().join(" | "), expected);
+        assert_eq!(
+            reply.rendered.headers().map(|(_, value)| value).collect::<Vec<_>>().join(" | "),
+            expected
+        );
     }
 }

@@ -36,7 +36,7 @@ impl<'a> BeforeSubmit<'a> {
         loaded: &'a LoadedPolicy,
         requests: &Requests,
     ) -> Self {
-        totals.prefetch_customers(&requests.charges);
+        totals.prefetch_customers(requests.charges());
         Self { totals, loaded, events: Vec::new(), needs_name: false }
     }
 
@@ -75,8 +75,7 @@ impl<'a> BeforeSubmit<'a> {
         // Amendments stay split. They never deny, and unsplit they would change each limit in the
         // chain by the whole amount.
         if self.totals.rules_version() < rules::HOLDS && !matches!(command, Command::Amend { .. }) {
-            let charges = requests.items[index].charges.clone();
-            unsplit_shadowed(&mut requests.charges[charges]);
+            unsplit_shadowed(requests.charges_mut(index));
         }
     }
 

@@ -110,13 +110,13 @@ pub(in crate::check) fn record_unbilled_gaps(
             now: deferred_writes.core.now(),
         };
         // A skipped refund leaves the total too high, so it has a different cause.
-        let cause = match item.stored().operation {
+        let cause = match *item.operation() {
             Operation::Amend { amend: Amend::Subtract(_) | Amend::Refund { .. }, .. } => {
                 GapCause::InDoubt
             }
             _ => GapCause::Off,
         };
-        let is_served = match item.stored().operation {
+        let is_served = match *item.operation() {
             Operation::Amend { amend, .. } => amend == Amend::AddCost,
             _ => true,
         };

@@ -61,8 +61,8 @@ pub(in crate::check) fn unnamed_charges<'a>(
     handle: &'a Handle,
     totals: &'a Totals,
 ) -> impl Iterator<Item = (usize, &'a Charge, &'a Limit)> {
-    let costs_as_charged = item.is_check() && item.stored().step.is_none();
-    let charges = item.operands().charges.iter().enumerate();
+    let costs_as_charged = item.is_check() && !item.has_step();
+    let charges = item.charges().iter().enumerate();
     charges.filter_map(move |(position, charge)| {
         let limit = handle.limit(charge.limit).filter(|limit| limit.retention.keep.is_some())?;
         // A settlement, or the retroactive cost of a denied check, may be booked on a limit that is
@@ -92,8 +92,8 @@ pub(in crate::check) fn lacks_name(
         return false;
     };
 
-    let charges = item.operands().charges;
-    let is_plain_check = item.is_check() && item.stored().step.is_none();
+    let charges = item.charges();
+    let is_plain_check = item.is_check() && !item.has_step();
     unnamed_charges(item, handle, totals).any(|(_, charge, limit)| {
         !(is_plain_check && totals.inherits_name(charge, charges, limit.keys.shown_parts))
     })
@@ -119,8 +119,7 @@ pub(in crate::check) fn needs_account_priority(
     totals: &Totals,
     growth_budget: &GrowthBudget,
 ) -> bool {
-    totals.is_in_use()
-        && !has_capacity_everywhere(totals.bytes(), growth_budget)
+    !has_capacity_everywhere(totals.bytes(), growth_budget)
         && lacks_name(item, loaded, totals)
         && is_for_account(item, loaded)
 }

@@ -169,13 +169,9 @@ impl<'a> Amendment<'a> {
     ///
     /// Except for a reset, fails if there is such a charge and the caller named no limit, because
     /// any limit in the chain may have paid.
-    pub(super) fn drop_fallbacks(
-        &mut self,
-        resolved: Option<Resolved>,
-    ) -> Result<Option<Resolved>, ResolveError> {
+    pub(super) fn drop_fallbacks(&mut self, resolved: Resolved) -> Result<Resolved, ResolveError> {
         if let Operation::Amend { part, limit, amend, .. } =
             self.requests.items[self.index].operation
-            && let Some(resolved) = resolved
             && let Some(first) = self.requests.charges[resolved.charges()]
                 .iter()
                 .position(|charge| is_excluded(charge, amend))

@@ -9,7 +9,6 @@ use tollkeeper_policy::{Handle, Limit, SlotUse, printable_quoted, short_hash};
 use crate::observe::audit::ChangeText;
 use crate::{Author, LoadedPolicy};
 
-use super::inputs::{Inputs, with_values};
 use super::{ItemStage, ItemView, Operation};
 
 /// Attribute values are truncated to this length in the audit log.
@@ -19,13 +18,13 @@ impl<'a> ItemView<'a> {
     /// Returns how an adjustment changed each limit, or `None` unless the item is an applied
     /// adjustment. A replay returns the changes of the first attempt.
     pub fn changes(self, handle: &Handle) -> Option<Vec<(&Limit, LimitAdjustment)>> {
-        let Operation::Amend { amend, .. } = self.stored().operation else {
+        let Operation::Amend { amend, .. } = self.operation else {
             return None;
         };
-        let ItemStage::Counted(outcome) = self.stored().stage else {
+        let ItemStage::Counted(outcome) = *self.stage() else {
             return None;
         };
-        let charges = self.operands().charges;
+        let charges = self.charges();
         let with_limit = |limit_adjustment: &LimitAdjustment| {
             let charge =
                 charges.iter().find(|charge| charge.key.short() == limit_adjustment.key)?;
@@ -38,7 +37,7 @@ impl<'a> ItemView<'a> {
 
     /// Returns the author if the item is audited. Checks and reports are not.
     pub(crate) fn author(self) -> Option<&'a Author> {
-        match self.requests.items.get(self.index)?.operation {
+        match self.operation {
             Operation::Amend { amend: Amend::AddCost, .. } => None,
             Operation::Amend { .. } | Operation::AmendInline(..) => {
                 self.requests.changes.author.as_ref()
@@ -59,10 +58,10 @@ pub(crate) fn describe_change(
     let before = item.requests.changes.before.iter().rfind(|(index, _)| *index == item.index);
     let before = before.map(|(_, outcome)| item.requests.outcomes.readings(*outcome));
     let after = outcome.map(|outcome| item.requests.outcomes.readings(outcome));
-    let operation = &item.stored().operation;
+    let operation = item.operation();
     let what = match *operation {
         Operation::Amend { part, limit, windows, .. } => {
-            describe_counters(&item.requests.inputs, loaded, part, limit, windows)
+            describe_counters(item, loaded, part, limit, windows)
         }
         _ => "counter of an inline limit".to_owned(),
     };
@@ -91,14 +90,15 @@ fn describe_state(readings: Option<&[Reading]>, operation: &Operation) -> String
 /// Values may be secret or personal, so only those that the policy allows in logs are shown. Of the
 /// others, a method or path that only routing needs is omitted, and the rest are hashed.
 fn describe_counters(
-    inputs: &Inputs,
+    item: ItemView<'_>,
     loaded: &LoadedPolicy,
     part: usize,
     limit: Option<u16>,
     windows: u8,
 ) -> String {
+    let inputs = &item.requests.inputs;
     let part = &inputs.parts[part];
-    let Some(handle) = loaded.policy.handle(part.handle) else { return String::new() };
+    let Some(handle) = item.handle(loaded) else { return String::new() };
     let limit = limit.and_then(|limit| handle.limits().get(usize::from(limit)));
     let limit = match limit {
         None => String::new(),
@@ -107,7 +107,7 @@ fn describe_counters(
     };
 
     let mut text = format!("counters of {}{limit}", handle.api());
-    with_values(&inputs.text, &inputs.values[part.values.clone()], |values| {
+    part.values(&inputs.text).with_slots(|values| {
         for (index, (slot, value)) in handle.slots().iter().zip(values).enumerate() {
             let Some(value) = value else { continue };
             if handle.slots().logged().any(|logged| logged == index) {

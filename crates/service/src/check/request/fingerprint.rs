@@ -25,9 +25,8 @@ pub(crate) fn fingerprint(item: ItemView<'_>, handle: &Handle, space: &KeySpace)
         sum = sum.wrapping_add(space.key([kind.as_bytes(), name.as_bytes(), value]).short());
     };
 
-    let stored = item.stored();
-    add("class", handle.class().unwrap_or_default(), &[stored.step.is_some().into()]);
-    if let Operation::Amend { amend, limit, windows, is_single_limit, .. } = stored.operation {
+    add("class", handle.class().unwrap_or_default(), &[item.has_step().into()]);
+    if let Operation::Amend { amend, limit, windows, is_single_limit, .. } = item.operation {
         // `handle.limits()` has an entry for each window of a limit. The amendment covers `windows`
         // entries starting at `limit`, or all entries if `limit` is `None`.
         let limit = limit.and_then(|limit| handle.limits().get(usize::from(limit)));

@@ -1,8 +1,7 @@
 //! Copies of the requests' attribute values and costs, which outlive the read buffer.
 //!
-//! A [`Handle`] gives each attribute a position, called a *slot*. All items share the same buffers.
-//! If the first item has `user=ada` and the second `user=bob`, then `text` is `adabob` and `values`
-//! has the ranges `0..3` and `3..6`.
+//! A [`Handle`] gives each attribute a position, called a *slot*. The values of a request are stored
+//! as [`PackedValues`], in one buffer that all items share.
 
 use core::ops::Range;
 
@@ -15,12 +14,10 @@ use super::RequestRate;
 #[derive(Default)]
 pub(super) struct Inputs {
     pub(super) parts: Vec<StoredPart>,
-    /// The bytes of all attribute values.
+    /// The packed attribute values of all parts.
     pub(super) text: Vec<u8>,
     /// Scratch space in which the policy decodes a parameter, cookie or token.
     pub(super) decoded: Vec<u8>,
-    /// One entry for each slot of each part. `None` for a missing attribute.
-    pub(super) values: Vec<Option<ValueRange>>,
     pub(super) costs: Vec<u64>,
     /// The indexes of limits that callers named.
     pub(super) picked: Vec<u16>,
@@ -29,11 +26,13 @@ pub(super) struct Inputs {
     pub(super) skipped: Vec<(usize, Vec<SkippedLimit>)>,
 }
 
-/// One request of a handle, as ranges of the buffers in [`Inputs`]. A check may have several parts,
+/// One request, as ranges of the buffers in [`Inputs`]. A check may have several parts,
 /// which are charged all or nothing.
 pub(super) struct StoredPart {
-    pub(super) handle: u32,
-    pub(super) values: Range<usize>,
+    /// See [`PackedValues::presence`].
+    pub(super) presence: u32,
+    /// Where the values start in `Inputs::text`.
+    pub(super) values_start: usize,
     pub(super) costs: Range<usize>,
     /// `None` if the caller named no limits.
     pub(super) picked: Option<Range<usize>>,
@@ -45,6 +44,11 @@ pub(super) struct StoredPart {
 }
 
 impl StoredPart {
+    #[inline(always)]
+    pub(super) fn values<'t>(&self, text: &'t [u8]) -> PackedValues<'t> {
+        PackedValues { presence: self.presence, bytes: &text[self.values_start..] }
+    }
+
     /// Returns whether the part resolved to the charge at this index of `Requests::charges`.
     #[inline]
     pub(super) fn has_charge(&self, charge_index: usize) -> bool {
@@ -52,18 +56,80 @@ impl StoredPart {
     }
 }
 
-/// The location of a value in `Inputs::text`.
-#[derive(Clone, Copy, Debug)]
-pub(in crate::check) struct ValueRange {
-    start: u32,
-    bytes: u32,
+/// The attribute values of a request, in the form in which the binary protocol sends them, so that
+/// storing them takes one copy.
+#[derive(Clone, Copy)]
+pub struct PackedValues<'a> {
+    /// Has bit `i` set if slot `i` has a value.
+    pub presence: u32,
+    /// Starts with the present values in the order of their slots, each after its length as a
+    /// little-endian `u16`. The length [`LONG_VALUE`] means that the real one follows as a `u32`.
+    pub bytes: &'a [u8],
 }
 
-impl ValueRange {
-    #[inline]
-    pub(super) fn slice(self, text: &[u8]) -> &[u8] {
-        &text[self.start as usize..(self.start + self.bytes) as usize]
+const LONG_VALUE: u16 = u16::MAX;
+
+const _: () = assert!(SLOTS_MAX <= u32::BITS as usize);
+
+/// Most handles have at most this many slots, and can use a small array.
+const INLINE_SLOTS: usize = 4;
+
+impl<'a> PackedValues<'a> {
+    /// Calls `f` with the value of each slot, without allocating. Later slots have no value.
+    #[inline(always)]
+    pub fn with_slots<R>(self, f: impl FnOnce(&[Option<&'a [u8]>]) -> R) -> R {
+        let (mut few, mut all);
+        let values: &mut [_] = if self.presence >> INLINE_SLOTS == 0 {
+            few = [None; INLINE_SLOTS];
+            &mut few
+        } else {
+            all = [None; SLOTS_MAX];
+            &mut all
+        };
+
+        let Self { mut presence, mut bytes } = self;
+        while presence != 0
+            && let Some(value) = values.get_mut(presence.trailing_zeros() as usize)
+        {
+            *value = take_value(&mut bytes);
+            presence &= presence - 1;
+        }
+        f(values)
     }
+}
+
+#[inline(always)]
+fn take_value<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let (length, rest) = bytes.split_first_chunk()?;
+    let (length, rest) = match u16::from_le_bytes(*length) {
+        LONG_VALUE => {
+            rest.split_first_chunk().map(|(length, rest)| (u32::from_le_bytes(*length), rest))?
+        }
+        length => (length.into(), rest),
+    };
+    let (value, rest) = rest.split_at_checked(length as usize)?;
+    *bytes = rest;
+    Some(value)
+}
+
+/// Appends the value that `write` appends, unless `write` returns `false` for a missing value.
+#[inline(always)]
+fn push_value(text: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> bool) -> bool {
+    let start = text.len();
+    text.extend_from_slice(&LONG_VALUE.to_le_bytes());
+    let value_start = text.len();
+    if !write(text) {
+        text.truncate(start);
+        return false;
+    }
+
+    let length = text.len() - value_start;
+    if length < LONG_VALUE.into() {
+        text[start..value_start].copy_from_slice(&(length as u16).to_le_bytes());
+    } else {
+        text.splice(value_start..value_start, (length as u32).to_le_bytes());
+    }
+    true
 }
 
 impl Inputs {
@@ -71,7 +137,6 @@ impl Inputs {
     pub(super) fn clear(&mut self) {
         self.parts.clear();
         self.text.clear();
-        self.values.clear();
         self.costs.clear();
         self.picked.clear();
         self.skipped.clear();
@@ -83,9 +148,24 @@ impl Inputs {
         part: &StoredPart,
         f: impl FnOnce(&Request<'_>) -> R,
     ) -> R {
-        with_values(&self.text, &self.values[part.values.clone()], |values| {
-            f(&Request { values, costs: &self.costs[part.costs.clone()] })
-        })
+        self.with_request_or_empty(Some(part), f)
+    }
+
+    /// Like [`Self::with_request`]. Without a part, the request has no values.
+    #[inline(always)]
+    pub(super) fn with_request_or_empty<R>(
+        &self,
+        part: Option<&StoredPart>,
+        f: impl FnOnce(&Request<'_>) -> R,
+    ) -> R {
+        let (values, costs) = match part {
+            Some(part) => (part.values(&self.text), &self.costs[part.costs.clone()]),
+            None => (PackedValues { presence: 0, bytes: &[] }, &[][..]),
+        };
+        values.with_slots(
+            #[inline(always)]
+            |values| f(&Request { values, costs }),
+        )
     }
 
     /// Calls `visit` with the part's request and the limits that the caller named.
@@ -94,86 +174,76 @@ impl Inputs {
         self.with_request(part, |request| visit(&RequestPart { request: *request, limits }));
     }
 
-    /// Copies `request`, and returns the index of the new part.
+    /// Copies `request`, and returns the index of the new part. If the policy derives some attributes
+    /// from the request, the values are stored as limits see them.
+    #[inline(never)]
     pub(super) fn store(
         &mut self,
         handle: &Handle,
         request: &Request<'_>,
         picked: Option<&[u16]>,
     ) -> usize {
-        let values_start = self.values.len();
-        let costs_start = self.costs.len();
+        let Self { text, decoded, .. } = self;
+        let values_start = text.len();
+        let mut presence = 0;
         if handle.slots().declares_attributes() {
-            self.store_declared(handle, request);
+            for slot in 0..handle.slots().len() {
+                let write = |out: &mut _| handle.slots().write_value(slot, request, decoded, out);
+                presence |= u32::from(push_value(text, write)) << slot;
+            }
         } else {
-            for value in request.values {
-                let value = value.map(|value| self.store_value(value));
-                self.values.push(value);
+            for (slot, value) in (0..SLOTS_MAX).zip(request.values) {
+                let Some(value) = value else { continue };
+                presence |= 1 << slot;
+                push_value(text, |out| {
+                    out.extend_from_slice(value);
+                    true
+                });
             }
         }
 
-        self.costs.extend_from_slice(request.costs);
-        let picked = picked.map(|picked| {
+        let index = self.push_part(presence, values_start, request.costs);
+        self.parts[index].picked = picked.map(|picked| {
             let from = self.picked.len();
             self.picked.extend_from_slice(picked);
             from..self.picked.len()
         });
+        index
+    }
 
+    /// Like [`Self::store`], for values that are already packed.
+    #[inline(always)]
+    pub(super) fn store_packed(
+        &mut self,
+        handle: &Handle,
+        values: PackedValues<'_>,
+        costs: &[u64],
+    ) -> usize {
+        if handle.slots().declares_attributes() {
+            return values
+                .with_slots(|values| self.store(handle, &Request { values, costs }, None));
+        }
+        let values_start = self.text.len();
+        self.text.extend_from_slice(values.bytes);
+        self.push_part(values.presence, values_start, costs)
+    }
+
+    #[inline(always)]
+    fn push_part(&mut self, presence: u32, values_start: usize, costs: &[u64]) -> usize {
+        let costs_start = self.costs.len();
+        if !costs.is_empty() {
+            self.costs.extend_from_slice(costs);
+        }
+        let index = self.parts.len();
         self.parts.push(StoredPart {
-            handle: handle.number(),
-            values: values_start..self.values.len(),
-            costs: costs_start..self.costs.len(),
-            picked,
+            presence,
+            values_start,
+            costs: costs_start..costs_start + costs.len(),
+            picked: None,
             is_report: false,
             rate: None,
             resolved: None,
         });
-        self.parts.len() - 1
-    }
-
-    /// Stores the values as limits see them, for a policy that derives some attributes from the
-    /// request.
-    #[inline(never)]
-    fn store_declared(&mut self, handle: &Handle, request: &Request<'_>) {
-        for slot in 0..handle.slots().len() {
-            let start = self.text.len() as u32;
-            let is_present =
-                handle.slots().write_value(slot, request, &mut self.decoded, &mut self.text);
-            let bytes = self.text.len() as u32 - start;
-            self.values.push(is_present.then_some(ValueRange { start, bytes }));
-        }
-    }
-
-    #[inline]
-    pub(super) fn store_value(&mut self, value: &[u8]) -> ValueRange {
-        let start = self.text.len() as u32;
-        self.text.extend_from_slice(value);
-        ValueRange { start, bytes: value.len() as u32 }
-    }
-}
-
-/// Most handles have at most this many slots, and can use a small array.
-const INLINE_SLOTS: usize = 4;
-
-/// Calls `f` with the slices of `text` that `ranges` refer to, without allocating.
-#[inline]
-pub(super) fn with_values<R>(
-    text: &[u8],
-    ranges: &[Option<ValueRange>],
-    f: impl FnOnce(&[Option<&[u8]>]) -> R,
-) -> R {
-    let value_of = |range: &Option<ValueRange>| range.map(|range| range.slice(text));
-    if ranges.len() <= INLINE_SLOTS {
-        let mut values = [None; INLINE_SLOTS];
-        for (value, range) in values.iter_mut().zip(ranges) {
-            *value = value_of(range);
-        }
-        f(&values[..ranges.len()])
-    } else {
-        let mut values = [None; SLOTS_MAX];
-        for (value, range) in values.iter_mut().zip(ranges) {
-            *value = value_of(range);
-        }
-        f(&values[..ranges.len().min(SLOTS_MAX)])
+        index
     }
 }

@@ -20,11 +20,7 @@ use tollkeeper_policy::{Handle, WhenUnavailable};
 
 use crate::Service;
 
-use super::{ItemStage, Operation, Requests, ServiceView};
-
-/// How often an item is retried unchanged if all its counters appear to exist. Another request may
-/// have just created them.
-const RETRIES_MAX: u8 = 2;
+use super::{Operation, Requests, ServiceView};
 
 /// A charge whose counter could not be allocated.
 #[derive(Clone, Copy)]
@@ -58,7 +54,7 @@ impl<'a> RefusedItem<'a> {
     /// `false` if the refusal stands.
     ///
     /// `full_limit` is the limit that is full, or `None` if the whole table is. Retries terminate,
-    /// because each one omits a charge or counts against [`RETRIES_MAX`].
+    /// because each one omits a charge or counts against a maximum.
     #[cold]
     pub(crate) fn retry_without_full_limits(
         &mut self,
@@ -72,13 +68,7 @@ impl<'a> RefusedItem<'a> {
         let table_charges = service.state.plain_charges(charges, view.pinned, now);
         let mut unallocated = self.unallocated_charges(&table_charges, full_limit, view, now);
         if unallocated.is_empty() {
-            let item = &mut self.requests.items[self.index];
-            if item.capacity_retries >= RETRIES_MAX {
-                return false;
-            }
-            item.capacity_retries += 1;
-            item.stage = ItemStage::New;
-            return true;
+            return self.requests.items[self.index].try_requeue_for_capacity();
         }
 
         for charge in &unallocated {
@@ -111,7 +101,7 @@ impl<'a> RefusedItem<'a> {
                     charges.end -= 1;
                 }
             }
-            Operation::Check { .. } | Operation::CheckOne { .. } => {
+            Operation::Check { .. } => {
                 if self.must_refuse(handle, &unallocated, has_other_limits) {
                     return false;
                 }
@@ -129,7 +119,7 @@ impl<'a> RefusedItem<'a> {
             _ => return false,
         }
 
-        self.requests.items[self.index].stage = ItemStage::New;
+        self.requests.items[self.index].requeue();
         true
     }
 
@@ -154,8 +144,8 @@ impl<'a> RefusedItem<'a> {
     /// Returns whether the item is denied if this charge gets no counter.
     fn denies_when_full(&self, handle: &Handle, charge_index: usize) -> bool {
         let item = self.requests.item(self.index);
-        let limit = item.limit_index(charge_index - item.stored().charges.start);
-        let limit = limit.and_then(|limit| handle.limits().get(usize::from(limit)));
+        let limit = item.limits().get(charge_index - item.charges.start);
+        let limit = limit.and_then(|limit| handle.limits().get(usize::from(*limit)));
         let setting = limit.map_or(WhenUnavailable::Deny, |limit| limit.when_unavailable);
 
         let charge = &self.requests.charges[charge_index];

@@ -1,6 +1,6 @@
 //! Records the outcomes of items, and presents them to frontends.
 
-use tollkeeper_engine::batch::{self, AppliedBatch, SubmitError};
+use tollkeeper_engine::batch::{self, AppliedBatch, CommandDetails, SubmitError};
 use tollkeeper_engine::charge::Amend;
 use tollkeeper_engine::decision::{Decision, Reading, Verdict, binding_index};
 use tollkeeper_engine::local::LocalAdmission;
@@ -8,16 +8,12 @@ use tollkeeper_engine::quota::QuotaError;
 use tollkeeper_engine::reservation::Receipt;
 use tollkeeper_engine::time::{Nanos, Now};
 use tollkeeper_engine::timed_block;
-use tollkeeper_policy::{RenderedReply, Requester, RuleEffect, Scratch, WhenUnavailable};
+use tollkeeper_policy::{ReplyWriter, Requester, RuleEffect, Scratch, WhenUnavailable};
 
 use crate::operator::change_queue::NotSaved;
 use crate::{CheckError, LoadedPolicy};
 
 use super::{AppliedBatchRange, Item, ItemStage, ItemView, Operation, Requests};
-
-/// How often an item may wait for share holders to flush before it fails as overloaded. It
-/// typically waits at most once per counter.
-const SHARE_WAITS_MAX: u8 = 100;
 
 /// The result of one item.
 #[derive(Clone, Copy, Debug)]
@@ -77,13 +73,6 @@ pub struct LogPosition {
 }
 
 impl<'a> ItemView<'a> {
-    /// Returns why the item was decided by local fallback, or `None` if it was not.
-    #[inline]
-    pub fn fallback_cause(self) -> Option<CheckError> {
-        let item = self.requests.items.get(self.index)?;
-        item.fallback_cause.filter(|_| matches!(item.stage, ItemStage::Counted(_)))
-    }
-
     /// Returns the fallback cause only if the item was allowed. Frontends mark such a response like
     /// one that failed open.
     #[inline]
@@ -93,24 +82,19 @@ impl<'a> ItemView<'a> {
         (decision.verdict == Verdict::Allow).then_some(error)
     }
 
-    /// Returns whether a check was allowed from a quota share, before it was replicated.
-    pub fn is_from_share(self) -> bool {
-        self.requests.items.get(self.index).is_some_and(|item| item.is_from_share)
-    }
-
     /// Returns whether the outcome is an idempotent replay.
     #[inline]
     pub fn is_replay(self) -> bool {
-        let ItemStage::Counted(outcome) = self.stored().stage else {
+        let ItemStage::Counted(outcome) = *self.stage() else {
             return false;
         };
         matches!(self.requests.outcomes.list[outcome], batch::Outcome::Replayed(_))
     }
 
     /// Returns `None` if the outcome did not come from the log.
-    #[inline]
+    #[inline(always)]
     pub fn log_position(self) -> Option<LogPosition> {
-        let ItemStage::Counted(outcome) = self.requests.items.get(self.index)?.stage else {
+        let ItemStage::Counted(outcome) = *self.stage() else {
             return None;
         };
         let batches = &self.requests.submission.applied;
@@ -121,22 +105,30 @@ impl<'a> ItemView<'a> {
 
     #[inline(always)]
     pub fn outcome(self) -> ItemOutcome<'a> {
-        let Some(item) = self.requests.items.get(self.index) else { return ItemOutcome::Pending };
-        if let ItemStage::Counted(outcome) = item.stage
-            && let Some(batch::Outcome::Decided(decision)) =
-                self.requests.outcomes.list.get(outcome)
+        if let ItemStage::Counted(outcome) = *self.stage()
+            && let batch::Outcome::Decided(decision) = self.engine_outcome(outcome)
         {
-            let readings = self.requests.outcomes.readings(outcome);
-            let limits = self.requests.item_limits(item, readings);
-            return ItemOutcome::Decided { decision, readings, limits };
+            return self.decided(decision, self.requests.outcomes.readings(outcome));
         }
-        self.outcome_slow(item)
+        self.uncommon_outcome()
     }
 
-    /// Handles every outcome, whereas [`Self::outcome`] itself handles only the most common one.
+    #[inline(always)]
+    fn decided(self, decision: &'a Decision, readings: &'a [Reading]) -> ItemOutcome<'a> {
+        let limits = if readings.is_empty() { &[] } else { self.limits() };
+        ItemOutcome::Decided { decision, readings, limits }
+    }
+
+    /// Returns the outcome at an index that the item's stage has named.
+    #[inline(always)]
+    pub(in crate::check) fn engine_outcome(self, outcome: usize) -> &'a batch::Outcome {
+        &self.requests.outcomes.list[outcome]
+    }
+
     #[inline(never)]
-    fn outcome_slow(self, item: &'a Item) -> ItemOutcome<'a> {
-        let outcome = match item.stage {
+    fn uncommon_outcome(self) -> ItemOutcome<'a> {
+        let item = self.item;
+        let outcome = match *item.stage() {
             ItemStage::Counted(outcome) => outcome,
             ItemStage::FailedOpen(problem) => return ItemOutcome::FailedOpen(problem),
             ItemStage::Failed(problem) => return ItemOutcome::Failed(problem),
@@ -154,11 +146,7 @@ impl<'a> ItemView<'a> {
                 ItemOutcome::Amended(item.charges.len(), readings)
             }
             Some(batch::Outcome::Decided(decision) | batch::Outcome::Replayed(decision)) => {
-                ItemOutcome::Decided {
-                    decision,
-                    readings,
-                    limits: self.requests.item_limits(item, readings),
-                }
+                self.decided(decision, readings)
             }
             Some(batch::Outcome::Amended(counters)) => ItemOutcome::Amended(*counters, readings),
             Some(batch::Outcome::ReservationUpdated) => {
@@ -184,8 +172,8 @@ impl<'a> ItemView<'a> {
 
     #[inline]
     pub fn readings(self) -> &'a [Reading] {
-        match self.requests.items.get(self.index).map(|item| item.stage) {
-            Some(ItemStage::Counted(outcome)) => self.requests.outcomes.readings(outcome),
+        match *self.stage() {
+            ItemStage::Counted(outcome) => self.requests.outcomes.readings(outcome),
             _ => &[],
         }
     }
@@ -193,8 +181,7 @@ impl<'a> ItemView<'a> {
     /// Returns the outcome of one part of a [`Requests::check_together`]. If a rule decided the
     /// whole check, no part has readings.
     pub fn part(self, loaded: &'a LoadedPolicy, part: usize) -> PartOutcome<'a> {
-        let Some(Item { operation: Operation::Check { parts, resolved, .. }, charges, .. }) =
-            self.requests.items.get(self.index)
+        let Item { operation: Operation::Check { parts, resolved, .. }, charges, .. } = self.item
         else {
             return PartOutcome::Undecided;
         };
@@ -219,22 +206,19 @@ impl<'a> ItemView<'a> {
         PartOutcome::Decided { readings, limits: limits.get(range).unwrap_or_default(), rule }
     }
 
-    /// Renders a check's response as an HTTP status, headers and body. Returns `None` if the item
-    /// is not a check of a handle, or is still pending.
-    pub fn render(self, loaded: &LoadedPolicy, out: &mut RenderedReply) -> Option<()> {
+    /// Renders a check's response as an HTTP status, headers and body. Returns `None`, and writes
+    /// nothing, if the item is not a check of a handle or is still pending.
+    pub fn render(self, loaded: &LoadedPolicy, out: &mut impl ReplyWriter) -> Option<()> {
         let handle = self.handle(loaded)?;
+        let identities = &loaded.identities;
         match self.outcome() {
             ItemOutcome::Decided { decision, readings, limits } => {
-                let resolved = self.resolved()?;
-                self.with_request(decision.binding, |request| {
-                    let requester = Requester { request, identities: &loaded.identities };
-                    handle.render(resolved, limits, requester, decision, readings, out);
-                });
+                return self.render_decision(loaded, decision, readings, limits, out);
             }
             ItemOutcome::FailedOpen(_) => handle.render_unavailable(WhenUnavailable::Allow, out),
             ItemOutcome::Failed(CheckError::Resolve(_)) => {
                 self.with_unusable_request(|request| {
-                    handle.render_bad_request(request, &loaded.identities, out)
+                    handle.render_bad_request(request, identities, out)
                 });
             }
             ItemOutcome::Failed(_) => handle.render_unavailable(WhenUnavailable::Deny, out),
@@ -243,11 +227,34 @@ impl<'a> ItemView<'a> {
         Some(())
     }
 
+    /// Like [`Self::render`], with the fields of the item's [`ItemOutcome::Decided`].
+    #[inline(always)]
+    pub fn render_decision(
+        self,
+        loaded: &LoadedPolicy,
+        decision: &Decision,
+        readings: &[Reading],
+        limits: &[u16],
+        out: &mut impl ReplyWriter,
+    ) -> Option<()> {
+        let (handle, resolved) = (self.handle(loaded)?, self.resolved()?);
+        let part = handle.reply_shows_request().then(|| self.binding_part(decision.binding));
+        self.requests.inputs.with_request_or_empty(
+            part.flatten(),
+            #[inline(always)]
+            |request| {
+                let requester = Requester { request, identities: &loaded.identities };
+                handle.render(resolved, limits, requester, decision, readings, out);
+            },
+        );
+        Some(())
+    }
+
     /// Returns the receipt of a reservation step, or `None` if nothing was reserved because the
     /// item was denied or no limit decided.
     #[inline]
     pub fn receipt(self) -> Option<&'a Receipt> {
-        let ItemStage::Counted(outcome) = self.requests.items.get(self.index)?.stage else {
+        let ItemStage::Counted(outcome) = *self.stage() else {
             return None;
         };
         self.requests.outcomes.receipt(outcome)
@@ -255,6 +262,52 @@ impl<'a> ItemView<'a> {
 }
 
 impl Requests {
+    /// Stores an outcome that did not come from the log, and returns the outcome's index.
+    #[inline(always)]
+    pub(crate) fn record_outcome(
+        &mut self,
+        index: usize,
+        outcome: batch::Outcome,
+        readings: &[Reading],
+    ) -> usize {
+        let number = self.outcomes.list.len();
+        self.outcomes.push(outcome, readings);
+        self.items[index].set_outcome(number);
+        number
+    }
+
+    /// Like [`Self::record_outcome`], for a command that this node's state has applied.
+    #[inline(always)]
+    pub(crate) fn record_details(
+        &mut self,
+        index: usize,
+        outcome: batch::Outcome,
+        details: &mut CommandDetails,
+    ) -> usize {
+        let number = self.outcomes.list.len();
+        self.outcomes.push_applied(outcome, details);
+        self.items[index].set_outcome(number);
+        number
+    }
+
+    #[inline(always)]
+    pub(crate) fn record_share_decision(
+        &mut self,
+        index: usize,
+        decision: Decision,
+        readings: &[Reading],
+    ) {
+        self.submission.has_share_decisions = true;
+        self.items[index].mark_from_share();
+        self.record_outcome(index, batch::Outcome::Decided(decision), readings);
+    }
+
+    /// Returns the engine's outcomes, in the order in which the items were applied.
+    #[inline]
+    pub(crate) fn outcomes(&self) -> &[batch::Outcome] {
+        &self.outcomes.list
+    }
+
     /// Advances the submitted items according to the result of their command batch.
     ///
     /// Sets `has_more` if an item must be submitted again.
@@ -272,44 +325,42 @@ impl Requests {
         // A batch has the earliest deadline of its items. The other items are submitted again.
         let missed_deadline = matches!(result, Err(SubmitError::DeadlineExceeded)).then(|| {
             let submitted =
-                self.items.iter().filter(|item| matches!(item.stage, ItemStage::Submitted(_)));
-            submitted.filter_map(|item| item.deadline).min()
+                self.items.iter().filter(|item| matches!(item.stage(), ItemStage::Submitted(_)));
+            submitted.filter_map(Item::deadline).min()
         });
 
         for item in &mut self.items {
-            let undecided = |cause| ItemStage::Rejected(CheckError::Undecided(cause));
-            item.stage = match (item.stage, &result) {
-                (ItemStage::Submitted(number), Ok(range)) if range.contains(&(from + number)) => {
-                    match self.outcomes.list[from + number] {
-                        batch::Outcome::AwaitingFlush(_) if item.share_waits == SHARE_WAITS_MAX => {
-                            undecided(SubmitError::Overloaded)
-                        }
-                        batch::Outcome::AwaitingFlush(flush_wait) => {
-                            self.submission.has_more = true;
-                            self.submission.flush_wait =
-                                Some(flush_wait.merge(self.submission.flush_wait));
-                            item.share_waits += 1;
-                            ItemStage::New
-                        }
-                        _ => ItemStage::Applied(from + number),
+            let ItemStage::Submitted(number) = *item.stage() else { continue };
+            let outcome = from + number;
+            let cause = match &result {
+                Ok(range) if range.contains(&outcome) => match self.outcomes.list[outcome] {
+                    batch::Outcome::AwaitingFlush(wait) if item.try_requeue_for_shares() => {
+                        self.submission.has_more = true;
+                        self.submission.flush_wait = Some(wait.merge(self.submission.flush_wait));
+                        continue;
                     }
-                }
-                (ItemStage::Submitted(_), Ok(_)) => undecided(SubmitError::UnknownOutcome),
-                (ItemStage::Submitted(_), _)
-                    if missed_deadline.is_some_and(|at| at != item.deadline) =>
-                {
+                    batch::Outcome::AwaitingFlush(_) => SubmitError::Overloaded,
+                    _ => {
+                        item.set_outcome(outcome);
+                        continue;
+                    }
+                },
+                Ok(_) => SubmitError::UnknownOutcome,
+                Err(_) if missed_deadline.is_some_and(|at| at != item.deadline()) => {
                     self.submission.has_more = true;
-                    ItemStage::New
+                    item.requeue();
+                    continue;
                 }
-                (ItemStage::Submitted(_), Err(cause)) => undecided(*cause),
-                (stage, _) => stage,
+                Err(cause) => *cause,
             };
+            item.reject(CheckError::Undecided(cause));
         }
+        self.end_deadline_run();
         self.end_probe();
     }
 
     /// Marks the limits on which the request costs nothing as allowing it.
-    #[inline]
+    #[inline(never)]
     pub(crate) fn mark_zero_cost_allowed(
         &mut self,
         loaded: &LoadedPolicy,
@@ -317,7 +368,6 @@ impl Requests {
         outcome: usize,
     ) {
         if let Operation::Check { resolved: Some(resolved), .. } = &self.items[index].operation
-            && resolved.has_zero_cost
             && let Some(handle) = self.item(index).handle(loaded)
             && let Some((decision, readings)) = self.outcomes.decision_mut(outcome)
         {
@@ -375,19 +425,8 @@ impl Requests {
             if let Operation::Amend { amend: Amend::Set(_), .. }
             | Operation::AmendInline(Amend::Set(_), _) = item.operation
             {
-                item.stage = ItemStage::Failed(CheckError::NotSaved(not_saved));
+                item.fail(CheckError::NotSaved(not_saved));
             }
-        }
-    }
-
-    #[inline(always)]
-    fn item_limits<'a>(&'a self, item: &'a Item, readings: &[Reading]) -> &'a [u16] {
-        match &item.operation {
-            Operation::CheckOne { limit, .. } => core::slice::from_ref(limit),
-            Operation::Check { resolved: Some(resolved), .. } if !readings.is_empty() => {
-                &self.limits[resolved.limits()]
-            }
-            _ => &[],
         }
     }
 

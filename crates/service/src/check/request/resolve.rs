@@ -1,5 +1,12 @@
 //! Resolves an item into [charges](tollkeeper_engine::charge::Charge): the policy determines which
 //! limits apply, which counter of each is used, and what the item costs.
+//!
+//! # Policy changes
+//!
+//! The log charges nothing for a command batch that was resolved under another policy, or in a
+//! calendar window that has ended. Its items are then resolved again from their stored values. Values
+//! are stored by position, so this works only if the item's [`Handle`] has kept its
+//! [layout](Handle::layout). Otherwise the client gets [`CheckError::StaleHandle`].
 
 use core::ops::Range;
 
@@ -12,9 +19,9 @@ use tollkeeper_policy::{Context, Handle, Price, Request, ResolveError, Resolved,
 use crate::{CheckError, LoadedPolicy};
 
 use super::amendment::Amendment;
-use super::inputs::{Inputs, with_values};
+use super::inputs::Inputs;
 use super::request_rate::unify_quotas;
-use super::{ItemStage, Operation, Requests};
+use super::{Item, ItemStage, ItemView, Operation, Requests};
 
 /// The policy and the pinned table that a batch of requests is resolved and decided against. A
 /// concurrent policy change does not affect the batch.
@@ -32,81 +39,129 @@ impl Requests {
     ///
     /// Fails if the request is invalid under the policy. The item also stores the error, so the
     /// caller may ignore it.
-    pub fn resolve(
+    #[inline(always)]
+    pub(crate) fn resolve(
         &mut self,
         index: usize,
-        view: ServiceView<'_>,
+        loaded: &LoadedPolicy,
         scratch: &mut Scratch,
         now: impl FnOnce() -> Now,
     ) -> Result<(), CheckError> {
-        let Some(item) = self.items.get(index) else { return Ok(()) };
-        let (parts, limit) = match item.operation {
-            Operation::Check { ref parts, .. } => (parts.clone(), None),
-            Operation::Amend { part, limit, windows, .. } => {
-                (part..part + 1, limit.map(|first| first..first.saturating_add(windows.into())))
-            }
+        let item = &self.items[index];
+        let is_check = match item.operation {
+            Operation::Check { .. } => true,
+            Operation::Amend { .. } => false,
             _ => return Ok(()),
         };
-        let number = self.inputs.parts.get(parts.start).map(|part| part.handle);
-        let handle = number.and_then(|number| view.loaded.policy.handle(number));
-        let Some(handle) = handle else {
+        let Some(handle) = loaded.policy.handle(item.handle) else {
             // Not expected: the frontend found the handle in this policy, or in one with the same
             // layout.
-            let error = CheckError::StaleHandle(number.unwrap_or_default());
-            self.items[index].stage = ItemStage::Rejected(error);
-            return Err(error);
+            return self.reject(index, CheckError::StaleHandle(item.handle));
         };
 
-        let calendar_time = self.calendar_time_for(handle, view.loaded, now);
-        let from = self.charges.len();
-        if let Some(limit) = limit.filter(|_| handle.limits().has_chains()) {
-            Amendment::new(self, index).select_chain_limit(handle, limit);
+        let context = &loaded.context(self.calendar_time_for(handle, loaded, now));
+        if !is_check {
+            let resolved = self.resolve_amendment(index, handle, context, scratch);
+            return resolved.or_else(|error| self.reject(index, error));
         }
-        let mut resolved =
-            self.resolve_parts(handle, parts.clone(), view.loaded, calendar_time, scratch);
-        if handle.limits().has_chains() {
-            resolved = resolved.and_then(|found| Amendment::new(self, index).drop_fallbacks(found));
+        match self.resolve_check(index, handle, context, scratch) {
+            Ok(()) => Ok(()),
+            Err(error) => self.reject(index, CheckError::Resolve(error)),
         }
-        let resolved = resolved.map_err(CheckError::Resolve);
+    }
 
-        let mut item = &mut self.items[index];
-        item.charges = from..self.charges.len();
-        if let Some(step) = item.step
-            && let Ok(Some(found)) = &resolved
+    #[cold]
+    fn reject(&mut self, index: usize, error: CheckError) -> Result<(), CheckError> {
+        let item = &mut self.items[index];
+        item.reject(error);
+        if let Operation::Check { resolved, .. } = &mut item.operation {
+            *resolved = None;
+        }
+        Err(error)
+    }
+
+    #[inline(always)]
+    fn resolve_check(
+        &mut self,
+        index: usize,
+        handle: &Handle,
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+    ) -> Result<(), ResolveError> {
+        let Self { items, inputs, charges, limits, .. } = self;
+        let item = &mut items[index];
+        let has_extras = item.has_step() || handle.limits().has_delays();
+        item.charges = charges.len()..charges.len();
+
+        if let Operation::Check { parts, resolved, .. } = &mut item.operation
+            && let [part] = &mut inputs.parts[parts.clone()]
+            && part.picked.is_none()
+            && part.rate.is_none()
         {
-            let context = view.loaded.context(calendar_time);
-            self.complete_reservation(handle, step, parts, from, found, &context);
-            item = &mut self.items[index];
-        } else if item.max_delay != MaxDelay::NONE
-            && let Operation::Check { .. } = item.operation
-            && let Ok(Some(found)) = &resolved
-        {
-            let limits = &self.limits[found.limits()];
-            handle.limits().apply_delays(
-                item.max_delay.duration(),
-                &mut self.charges[from..],
-                limits,
+            let costs = &inputs.costs[part.costs.clone()];
+            let found = part.values(&inputs.text).with_slots(
+                #[inline(always)]
+                |values| {
+                    let request = Request { values, costs };
+                    handle.resolve_into(&request, context, scratch, charges, limits, resolved)
+                },
             );
+            part.resolved = Some(found.copied());
+            let found = found?;
+            if handle.limits().has_chains() {
+                chain::renumber(&mut charges[found.charges()], 0);
+            }
+        } else {
+            self.resolve_together(index, handle, context, scratch)?;
         }
 
-        match (&mut item.operation, resolved) {
-            (Operation::Check { resolved, .. }, Ok(found)) => *resolved = found,
-            (Operation::Amend { .. }, Ok(Some(found))) => {
-                let context = view.loaded.context(calendar_time);
-                if let Err(error) = Amendment::new(self, index)
-                    .restrict_to_named_limit(handle, found, &context, scratch)
-                {
-                    self.items[index].stage = ItemStage::Rejected(error);
-                    return Err(error);
-                }
-            }
-            (_, Ok(_)) => {}
-            (_, Err(error)) => {
-                item.stage = ItemStage::Rejected(error);
-                return Err(error);
-            }
+        self.items[index].charges.end = self.charges.len();
+        if has_extras {
+            self.complete_check(index, handle, context);
         }
         Ok(())
+    }
+
+    /// Prices a resolved reservation, or lets the limits of a resolved check delay it.
+    #[inline(never)]
+    fn complete_check(&mut self, index: usize, handle: &Handle, context: &Context<'_>) {
+        let item = &self.items[index];
+        let Some(&resolved) = item.resolved() else { return };
+        if let Some(step) = item.step {
+            self.complete_reservation(handle, step, item.parts(), resolved, context);
+        } else if item.max_delay() != MaxDelay::NONE {
+            let (charges, limits) =
+                (&mut self.charges[resolved.charges()], &self.limits[resolved.limits()]);
+            handle.limits().apply_delays(item.max_delay().duration(), charges, limits);
+        }
+    }
+
+    /// Resolves an amendment like a check, and then selects the charges that it changes.
+    #[inline(never)]
+    fn resolve_amendment(
+        &mut self,
+        index: usize,
+        handle: &Handle,
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+    ) -> Result<(), CheckError> {
+        let Operation::Amend { part, limit, windows, .. } = self.items[index].operation else {
+            return Ok(());
+        };
+        let has_chains = handle.limits().has_chains();
+        if let Some(first) = limit.filter(|_| has_chains) {
+            let windows = first..first.saturating_add(windows.into());
+            Amendment::new(self, index).select_chain_limit(handle, windows);
+        }
+
+        let from = self.charges.len();
+        let mut resolved = self.resolve_part(part, handle, context, scratch);
+        if has_chains {
+            resolved = resolved.and_then(|found| Amendment::new(self, index).drop_fallbacks(found));
+        }
+        self.items[index].charges = from..self.charges.len();
+        let resolved = resolved.map_err(CheckError::Resolve)?;
+        Amendment::new(self, index).restrict_to_named_limit(handle, resolved, context, scratch)
     }
 
     /// Returns the time to resolve at. Reads the clock at most once for all items, and only if the
@@ -127,19 +182,17 @@ impl Requests {
         }
     }
 
-    /// Completes the step of a new reservation, whose charges start at `first_charge`, with its
-    /// limits and prices.
-    #[inline(always)]
+    /// Completes the step of a new reservation with its limits and prices.
+    #[inline(never)]
     fn complete_reservation(
         &mut self,
         handle: &Handle,
         step: u32,
         parts: Range<usize>,
-        first_charge: usize,
-        resolved: &Resolved,
+        resolved: Resolved,
         context: &Context<'_>,
     ) {
-        let charges = &mut self.charges[first_charge..];
+        let charges = &mut self.charges[resolved.charges()];
         let limits = &self.limits[resolved.limits()];
         let price_at = |position: usize, charge: &_| {
             let at = resolved.limits().start + position;
@@ -147,7 +200,7 @@ impl Requests {
                 |part| matches!(part.resolved, Some(Ok(part)) if part.limits().contains(&at)),
             );
             let Some(part) = part else { return Price::default() };
-            with_values(&self.inputs.text, &self.inputs.values[part.values.clone()], |values| {
+            part.values(&self.inputs.text).with_slots(|values| {
                 handle.price(limits[position], charge, &Request { values, costs: &[] }, context)
             })
         };
@@ -160,75 +213,150 @@ impl Requests {
         );
     }
 
-    /// Resolves the parts in order, so that their charges are contiguous, and joins the results.
-    /// Stops at the first invalid part.
-    #[inline(always)]
-    fn resolve_parts(
+    /// Resolves a check that has several parts, named limits or its own rate. The parts are resolved
+    /// in order, so that their charges are contiguous, up to the first invalid part.
+    #[inline(never)]
+    fn resolve_together(
         &mut self,
+        index: usize,
         handle: &Handle,
-        parts: Range<usize>,
-        loaded: &LoadedPolicy,
-        calendar_time: Now,
+        context: &Context<'_>,
         scratch: &mut Scratch,
-    ) -> Result<Option<Resolved>, ResolveError> {
+    ) -> Result<(), ResolveError> {
+        let parts = self.items[index].parts();
         let mut chains = 0;
-        for index in parts.clone() {
-            let resolved = self.resolve_part(handle, index, loaded, calendar_time, scratch);
-            self.inputs.parts[index].resolved = Some(resolved);
-            let charges = resolved?.charges();
+        for part in parts.clone() {
+            let charges = self.resolve_part(part, handle, context, scratch)?.charges();
+            self.items[index].charges.end = charges.end;
             if handle.limits().has_chains() {
-                chains = chain::renumber(&mut self.charges[charges.clone()], chains);
+                chains = chain::renumber(&mut self.charges[charges], chains);
             }
-            if let Some(rate) = self.inputs.parts[index].rate {
-                rate.apply(&mut self.charges[charges]);
-            }
-        }
-        if let [part] = &self.inputs.parts[parts.clone()] {
-            return part.resolved.transpose();
         }
 
         let joined = handle
             .rules()
-            .join(self.inputs.parts[parts].iter().filter_map(|part| part.resolved?.ok()));
-        if let Some(joined) = joined {
+            .join(self.inputs.parts[parts.clone()].iter().filter_map(|part| part.resolved?.ok()));
+        if let Some(joined) = joined.filter(|_| parts.len() > 1) {
             let charges = &mut self.charges[joined.charges()];
             if joined.has_zero_cost {
                 handle.limits().merge_zero_cost(charges, &self.limits[joined.limits()]);
             }
             unify_quotas(charges);
         }
-        Ok(joined)
+        if let Operation::Check { resolved, .. } = &mut self.items[index].operation {
+            *resolved = joined;
+        }
+        Ok(())
     }
 
-    #[inline(always)]
+    /// Appends the charges of the part at `index` of the inputs.
     fn resolve_part(
         &mut self,
-        handle: &Handle,
         index: usize,
-        loaded: &LoadedPolicy,
-        calendar_time: Now,
+        handle: &Handle,
+        context: &Context<'_>,
         scratch: &mut Scratch,
     ) -> Result<Resolved, ResolveError> {
         let Self { inputs, charges, limits, .. } = self;
-        let Inputs { parts, text, values, costs, picked, skipped, .. } = inputs;
-        let part = &parts[index];
-        with_values(text, &values[part.values.clone()], |values| {
+        let Inputs { parts, text, costs, picked, skipped, .. } = inputs;
+        let part = &mut parts[index];
+        let resolved = part.values(text).with_slots(|values| {
             let request = Request { values, costs: &costs[part.costs.clone()] };
-            let context = loaded.context(calendar_time);
             match part.picked.clone().map(|range| &picked[range]) {
                 named if part.is_report => {
                     let report = handle
-                        .resolve_report(named, &request, &context, scratch, charges, limits)?;
+                        .resolve_report(named, &request, context, scratch, charges, limits)?;
                     if report.resolved.has_skipped {
                         skipped.push((index, report.skipped));
                     }
                     Ok(report.resolved)
                 }
-                None => handle.resolve(&request, &context, scratch, charges, limits),
+                None => handle.resolve(&request, context, scratch, charges, limits),
                 Some(named) => {
-                    handle.resolve_named(named, &request, &context, scratch, charges, limits)
+                    handle.resolve_named(named, &request, context, scratch, charges, limits)
                 }
             }
-        })
+        });
+
+        part.resolved = Some(resolved);
+        let resolved = resolved?;
+        if handle.limits().has_chains() {
+            chain::renumber(&mut charges[resolved.charges()], 0);
+        }
+        if let Some(rate) = part.rate {
+            rate.apply(&mut charges[resolved.charges()]);
+        }
+        Ok(resolved)
     }
+}
+
+impl Requests {
+    /// Returns whether the items can continue under `after`.
+    ///
+    /// A final result refers to its limits by position, so its handle must keep its layout until the
+    /// response has been sent. A counted item has already had its response.
+    pub(crate) fn can_switch_policy(&self, before: &LoadedPolicy, after: &LoadedPolicy) -> bool {
+        self.items()
+            .filter(|item| self.is_final(item) && !matches!(item.stage(), ItemStage::Counted(_)))
+            .all(|item| has_same_layout(item, before, after))
+    }
+
+    /// Resolves every item that is not final under the policy `after`.
+    pub(crate) fn resolve_again(&mut self, before: &LoadedPolicy, after: &LoadedPolicy, now: Now) {
+        self.calendar_time = None;
+        self.cancel_probe();
+        if !self.may_have_charged() {
+            self.outcomes.clear();
+            self.fallback_charges.clear();
+            self.changes.before.clear();
+        }
+
+        let mut scratch = Scratch::default();
+        for index in 0..self.len() {
+            let item = self.item(index);
+            // An update of a reservation does not depend on the policy, so its rejection stands.
+            let is_rejected_update = matches!(
+                (item.operation(), item.stage()),
+                (Operation::UpdateReservation, ItemStage::Rejected(_))
+            );
+            if self.is_final(&item) || is_rejected_update {
+                continue;
+            }
+
+            if has_same_layout(item, before, after) {
+                self.items[index].requeue();
+                // An error is stored in the item.
+                let _ = self.resolve(index, after, &mut scratch, || now);
+            } else {
+                let error = CheckError::StaleHandle(item.handle);
+                self.items[index].reject(error);
+            }
+        }
+    }
+
+    /// Fails the submitted items that have a handle, when they cannot switch policy because other
+    /// items were decided from quota shares. Unlike a stale command batch, they do not fail open.
+    pub(crate) fn reject_submitted(&mut self, loaded: &LoadedPolicy) {
+        for item in &mut self.items {
+            if let ItemStage::Submitted(_) = item.stage()
+                && loaded.policy.handle(item.handle).is_some()
+            {
+                item.reject(CheckError::StaleHandle(item.handle));
+            }
+        }
+    }
+
+    /// Returns whether `item` keeps its result across a policy change, so that it is not charged
+    /// twice. If nothing has been charged, no item does.
+    fn is_final(&self, item: &Item) -> bool {
+        self.may_have_charged()
+            && matches!(
+                item.stage(),
+                ItemStage::Applied(_) | ItemStage::Counted(_) | ItemStage::Rejected(_)
+            )
+    }
+}
+
+fn has_same_layout(item: ItemView<'_>, before: &LoadedPolicy, after: &LoadedPolicy) -> bool {
+    item.handle(before).map(Handle::layout) == item.handle(after).map(Handle::layout)
 }

@@ -48,22 +48,11 @@ fn a_watcher_that_does_not_read_holds_one_burst() {
     for _ in 0..30 {
         check(&decider, ["GET", "/", "t"], 100);
     }
-    assert!(!service.tail().try_divert_check());
     assert_eq!(subscription.poll_events().len(), 1000);
     assert_eq!(subscription.poll_dropped(), Some(DroppedLines { dropped: 2000, exact: true }));
 
     check(&decider, ["GET", "/", "t"], 100);
     assert_eq!(subscription.poll_events().len(), 50, "one poll adds a twentieth of the rate");
-}
-
-#[test]
-fn a_watcher_diverts_a_bounded_number_of_checks() {
-    let service = service();
-    let mut subscription = service.tail().subscribe(TailQuery::default()).unwrap();
-    let diverted = || (0..100_000).take_while(|_| service.tail().try_divert_check()).count();
-    assert_eq!(diverted(), 20_000);
-    subscription.poll_events();
-    assert_eq!(diverted(), 5000);
 }
 
 #[test]

@@ -108,13 +108,6 @@ impl Tail<'_> {
         self.watchers.is_watched.load(Ordering::Relaxed)
     }
 
-    /// Returns whether a check should leave the fast path, so that it keeps its values for a
-    /// watcher. If not, the caller must [record it as skipped](Self::record_skipped).
-    #[cold]
-    pub fn try_divert_check(self) -> bool {
-        self.watchers.list.load().iter().any(|watcher| watcher.try_divert_check())
-    }
-
     /// Adds a watcher until the subscription is dropped.
     ///
     /// # Errors
@@ -172,11 +165,6 @@ impl Tail<'_> {
         let loaded = self.core.loaded();
         let known: Vec<&str> = loaded.policy.apis().collect();
         format!("the policy has no such API: choose one of {}", known.join(", "))
-    }
-
-    /// Counts checks that did not keep their values as dropped.
-    pub fn record_skipped(self, checks: usize) {
-        self.for_each_watcher(&mut |sender| sender.skip(checks));
     }
 
     pub(crate) fn for_each_watcher(self, visit: &mut dyn FnMut(&mut LineSender<'_>)) {

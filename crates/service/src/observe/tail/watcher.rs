@@ -24,11 +24,6 @@ const LINES_MAX: u32 = 1000;
 const FOLLOW_UP_RATE: u32 = 20_000;
 const FOLLOW_UP_BURST: u32 = 4000;
 
-/// How many checks per second leave the binary protocol's fast path for a watcher. A filter that
-/// matches nothing would otherwise halve the node's throughput.
-const DIVERTED_RATE: u32 = 100_000;
-const DIVERTED_BURST: u32 = 20_000;
-
 pub(super) const QUEUED_MAX: usize = (LINES_MAX + FOLLOW_UP_BURST) as usize;
 
 /// An element of a watcher's stream.
@@ -70,7 +65,6 @@ pub(crate) struct Watcher {
     events: mpsc::Sender<TailEvent>,
     line_credits: AtomicU32,
     follow_up_credits: AtomicU32,
-    diversion_credits: AtomicU32,
     dropped: AtomicU64,
     unfiltered: AtomicU64,
 }
@@ -82,7 +76,6 @@ impl Watcher {
             events,
             line_credits: LINES_MAX.into(),
             follow_up_credits: FOLLOW_UP_BURST.into(),
-            diversion_credits: DIVERTED_BURST.into(),
             dropped: 0.into(),
             unfiltered: 0.into(),
         }
@@ -92,16 +85,11 @@ impl Watcher {
         self.line_credits.load(Ordering::Relaxed) > 0
     }
 
-    pub(super) fn try_divert_check(&self) -> bool {
-        self.has_capacity() && try_take(&self.diversion_credits)
-    }
-
     /// Adds the credits for one [`POLL_INTERVAL`].
     pub(super) fn refill(&self) {
         for (credits, rate, burst) in [
             (&self.line_credits, LINES_MAX, LINES_MAX),
             (&self.follow_up_credits, FOLLOW_UP_RATE, FOLLOW_UP_BURST),
-            (&self.diversion_credits, DIVERTED_RATE, DIVERTED_BURST),
         ] {
             let add = |credits: u32| Some(burst.min(credits + rate / POLLS_PER_SECOND));
             let _ = credits.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
