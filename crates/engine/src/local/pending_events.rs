@@ -23,6 +23,8 @@ const NAMES_MAX: usize = 16_384;
 /// Further gaps apply to all customers of their limit.
 const GAPS_MAX: usize = 16_384;
 
+const DAY_SECS: u32 = 86_400;
+
 /// How many seconds a machine's clock may be ahead of a caught-up node's wall time and still be
 /// trusted.
 pub const TRUSTED_CLOCK_SKEW_MAX: u32 = 300;
@@ -33,7 +35,8 @@ pub(super) struct PendingEvents {
     /// For each calendar limit, the period covered by all deferred writes since the node last had
     /// none.
     pub(super) deferred_spans: BTreeMap<LimitId, Span>,
-    gaps: BTreeMap<(GapScope, GapCause), Span>,
+    /// The key ends with the day on which a gap for all customers starts, or with 0.
+    gaps: BTreeMap<(GapScope, GapCause, u32), Span>,
     /// The totals that are correct only if the machine's clock is. Each span runs from the node's
     /// own time to that clock's.
     machine_clock_spans: BTreeMap<GapScope, Span>,
@@ -128,6 +131,9 @@ impl PendingEvents {
     }
 
     /// Queues an event. Gaps with the same scope and cause are merged.
+    ///
+    /// Gaps for all customers must also start on the same day. One of them may be dated by a wrong
+    /// clock, and no window bounds the merged gap.
     pub(super) fn enqueue(&mut self, event: TotalsEvent<'_>) {
         match event {
             TotalsEvent::Name { key, name_mask, name } if self.names.len() < NAMES_MAX => {
@@ -135,9 +141,10 @@ impl PendingEvents {
             }
             TotalsEvent::Gap(scope, Gap { cause, span }) => {
                 let has_capacity =
-                    self.gaps.len() < GAPS_MAX || self.gaps.contains_key(&(scope, cause));
+                    self.gaps.len() < GAPS_MAX || self.gaps.contains_key(&(scope, cause, 0));
                 let scope = if has_capacity { scope } else { GapScope::all(scope.limit) };
-                widen(&mut self.gaps, (scope, cause), span);
+                let day = if scope.total.is_none() { span.from / DAY_SECS } else { 0 };
+                widen(&mut self.gaps, (scope, cause, day), span);
                 widen(&mut self.deferred_spans, scope.limit, span);
             }
             TotalsEvent::Mark(limit, span) => self.enqueue(TotalsEvent::Gap(
@@ -160,8 +167,8 @@ impl PendingEvents {
         for (limit, span) in core::mem::take(&mut self.deferred_spans) {
             widen(&mut self.deferred_spans, numbering.current_id(limit, since), span);
         }
-        for ((scope, cause), span) in core::mem::take(&mut self.gaps) {
-            widen(&mut self.gaps, (current(scope), cause), span);
+        for ((scope, cause, day), span) in core::mem::take(&mut self.gaps) {
+            widen(&mut self.gaps, (current(scope), cause, day), span);
         }
         for (scope, span) in core::mem::take(&mut self.machine_clock_spans) {
             widen(&mut self.machine_clock_spans, current(scope), span);
@@ -179,7 +186,7 @@ impl PendingEvents {
     /// Moves gaps into `events`, encoded, until `events` is full.
     pub(super) fn drain_gaps(&mut self, totals: &Totals, events: &mut Vec<u8>) {
         while events.len() < EVENTS_BYTES_MAX
-            && let Some(((scope, cause), span)) = self.gaps.pop_first()
+            && let Some(((scope, cause, _), span)) = self.gaps.pop_first()
         {
             totals.encode_gap(scope, Gap { cause, span }, events);
         }
