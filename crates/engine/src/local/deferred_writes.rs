@@ -221,7 +221,8 @@ impl LocalFallback {
             // An in-doubt request is stored as a refund of 0 units with an idempotency key. This is
             // unambiguous, because a correction's refund never has a key.
             for _ in 0..BATCH_ITEMS_MAX {
-                let Some(InDoubtRequest { id, charges, at, second, .. }) = self.in_doubt.pop()
+                let Some(InDoubtRequest { id, charges, at, second, .. }) =
+                    self.in_doubt.pop(&mut self.pending_events)
                 else {
                     break;
                 };

@@ -39,7 +39,8 @@ pub struct InDoubtRequest {
     /// A cluster time. With a session's id, no attempt was charged before it. With a text key, a
     /// charge after it belongs to a later attempt.
     pub at: Timestamp,
-    /// The calendar time of the denial.
+    /// The calendar time of the denial. It is later than `second` if the node's clocks disagreed,
+    /// or if the request was denied again.
     pub denied_at: UtcTime,
     /// The time of the denial by which gaps are dated, in Unix seconds.
     pub second: u32,
@@ -48,9 +49,29 @@ pub struct InDoubtRequest {
 impl InDoubtRequest {
     /// Returns the period in which an earlier attempt may have been sent.
     fn span(&self) -> Span {
-        Span {
-            from: self.second.saturating_sub(IN_DOUBT_TIMEOUT.as_secs_ceil() as u32),
-            to: self.second,
+        attempts_until(self.second)
+    }
+
+    /// Returns the same period by `denied_at`, if that is later. `second` may be outdated then.
+    fn later_span(&self) -> Option<Span> {
+        let denied = to_epoch_secs(self.denied_at);
+        // A restored request has its `denied_at` rounded up.
+        (denied.saturating_sub(self.second) > 1).then(|| attempts_until(denied))
+    }
+
+    fn record_deferred_spans(&self, pending_events: &mut PendingEvents) {
+        let span = self.later_span().into_iter().fold(self.span(), Span::union);
+        pending_events.record_deferred_span(&self.charges, span);
+    }
+
+    /// Records a gap if `denied_at` is in a later window than `second`, which is the only time that
+    /// is stored for the next incarnation.
+    fn record_gap_if_in_later_window(&self, pending_events: &mut PendingEvents) {
+        let Some(span) = self.later_span() else { return };
+        for charge in &self.charges {
+            if Window::charged_at(charge, span.to) != Window::charged_at(charge, self.second) {
+                pending_events.record_gap(&[*charge], Gap { cause: GapCause::InDoubt, span });
+            }
         }
     }
 
@@ -68,7 +89,9 @@ impl InDoubtRequest {
     }
 
     fn record_gap(&self, span: Span, pending_events: &mut PendingEvents) {
-        pending_events.record_gap(&self.charges, Gap { cause: GapCause::InDoubt, span });
+        for span in core::iter::once(span).chain(self.later_span()) {
+            pending_events.record_gap(&self.charges, Gap { cause: GapCause::InDoubt, span });
+        }
     }
 
     /// Adds the corrections that undo `completed`. Records a gap if the payer or window is
@@ -103,6 +126,10 @@ impl InDoubtRequest {
     }
 }
 
+fn attempts_until(second: u32) -> Span {
+    Span { from: second.saturating_sub(IN_DOUBT_TIMEOUT.as_secs_ceil() as u32), to: second }
+}
+
 struct InDoubtEntry {
     request: InDoubtRequest,
     /// Since when the log has been continuously healthy, on this node's clock.
@@ -126,7 +153,7 @@ impl InDoubtRequests {
 
     /// Starts watching `request`, or records a gap if there is no capacity.
     pub(super) fn push(&mut self, request: InDoubtRequest, pending_events: &mut PendingEvents) {
-        pending_events.record_deferred_span(&request.charges, request.span());
+        request.record_deferred_spans(pending_events);
 
         // Keep one entry per id, so that a request is not refunded twice.
         if let Some(InDoubtEntry { request: known, .. }) = self.by_id.get_mut(&request.id) {
@@ -144,7 +171,7 @@ impl InDoubtRequests {
 
     pub(super) fn record_deferred_spans(&self, pending_events: &mut PendingEvents) {
         for InDoubtEntry { request, .. } in self.by_id.values() {
-            pending_events.record_deferred_span(&request.charges, request.span());
+            request.record_deferred_spans(pending_events);
         }
     }
 
@@ -154,8 +181,11 @@ impl InDoubtRequests {
         }
     }
 
-    pub(super) fn pop(&mut self) -> Option<InDoubtRequest> {
-        self.by_id.pop_first().map(|(_, in_doubt_entry)| in_doubt_entry.request)
+    /// Removes a request, to be stored for the next incarnation.
+    pub(super) fn pop(&mut self, pending_events: &mut PendingEvents) -> Option<InDoubtRequest> {
+        let (_, InDoubtEntry { request, .. }) = self.by_id.pop_first()?;
+        request.record_gap_if_in_later_window(pending_events);
+        Some(request)
     }
 
     /// Removes the requests that have been resolved or have timed out, and returns their
@@ -211,6 +241,32 @@ mod tests {
     fn at(time_millis: u64, wall_millis: u64) -> Now {
         let time = Timestamp::from_nanos(time_millis * 1_000_000);
         Now::new(time, UtcTime::from_nanos(wall_millis * 1_000_000))
+    }
+
+    /// Regression: the gap had only the node's outdated time.
+    #[test]
+    fn a_gap_also_has_the_later_time_of_the_denial() {
+        let day = Boundaries { opens_at: 0, ends_at: 86_400, next_ends_at: 172_800 };
+        let quota = Quota::calendar(9, Period::Day, day).unwrap();
+        let charges = vec![Charge::new(Key::from_words([1, 2]), quota, 1, LimitId(1))];
+        let id = RequestId::Key(IdempotencyKey {
+            hash: Default::default(),
+            request_hash: 1,
+            ttl_secs: 600,
+            owner: 0,
+            is_adjustment: false,
+        });
+        let Now { time, utc: denied_at, .. } = at(10_000, 90_000_000);
+        let (mut requests, mut events) = (InDoubtRequests::new(0), PendingEvents::default());
+        requests.push(InDoubtRequest { id, charges, at: time, denied_at, second: 10 }, &mut events);
+
+        // From here on, only gaps add to the spans.
+        events.deferred_spans.clear();
+        for now in [at(12_000, 90_002_000), at(20_000, 90_010_000)] {
+            let found = |_| Some(CompletedRequest::default());
+            requests.resolve(found, |_| None, true, now, &mut events);
+        }
+        assert_eq!(events.deferred_spans[&LimitId(1)], Span { from: 6, to: 90_000 });
     }
 
     /// Regression: a successful retry looked like an earlier attempt after an election that had lost
