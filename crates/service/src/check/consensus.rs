@@ -407,7 +407,7 @@ fn submit<F: FnMut() -> Now>(
 
     let mut denied = 0;
     let mut deadline = None;
-    let mut billing = BeforeSubmit::new(service.state.totals(), loaded, requests);
+    let mut billing = BeforeSubmit::new(service, loaded, requests);
     let (mut batch, mut readings) = requests.submission.begin_batch();
     requests.end_deadline_run();
 

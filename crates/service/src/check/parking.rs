@@ -8,7 +8,7 @@
 //! is known to wait. It also needs one of a bounded number of slots (see `parking_slots`).
 //! Otherwise the request is denied.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +23,7 @@ use tollkeeper_policy::Scratch;
 use crate::observe::denial_log::AdviceTopic;
 use crate::{Service, lock};
 
+use super::billing::GapTime;
 use super::deferred_writes::DeferredWrites;
 use super::error::CheckError;
 use super::parking_slots::Waiter;
@@ -99,7 +100,11 @@ impl RequestBatch {
 
     /// Fails the delayed requests and removes them from the bill. Returns their permits, which the
     /// caller must release.
-    fn fail_delayed(&mut self, deferred_writes: DeferredWrites<'_>) -> Vec<PermitId> {
+    fn fail_delayed(
+        &mut self,
+        deferred_writes: DeferredWrites<'_>,
+        gap_times: &BTreeMap<usize, GapTime>,
+    ) -> Vec<PermitId> {
         let mut permits = Vec::new();
         for index in 0..self.len() {
             if let ItemOutcome::Decided { decision, .. } = self.item(index).outcome()
@@ -110,6 +115,7 @@ impl RequestBatch {
                     self.item(index),
                     self.loaded().policy.numbering().epoch,
                     decision.now,
+                    gap_times.get(&index).copied(),
                 );
                 self.item_mut(index).fail(CheckError::StoppedWhileParked);
             }
@@ -131,11 +137,16 @@ impl RequestBatch {
         self.decide().await;
 
         let mut delay = Nanos::ZERO;
+        // Date fallback decisions now, because the node may catch up while they are parked.
+        let mut gap_times = BTreeMap::new();
         for index in 0..self.len() {
             let ItemOutcome::Decided { decision, limits, .. } = self.item(index).outcome() else {
                 continue;
             };
             delay = delay.max(decision.delay);
+            if decision.delay != Nanos::ZERO && self.item(index).fallback_cause().is_some() {
+                gap_times.insert(index, GapTime::for_fallback(&service, decision.now));
+            }
             let limit = decision.binding.and_then(|at| limits.get(at)).zip(self.handle(index));
             let limit = limit.and_then(|(at, handle)| handle.limits().get(usize::from(*at)));
             if let Some(limit) = limit.filter(|_| decision.verdict == Verdict::Deny)
@@ -156,7 +167,7 @@ impl RequestBatch {
             if service.is_draining() && delay > DRAIN_POLL_INTERVAL {
                 // The node would stop before the delay ends, and the gateway might then fail open.
                 let mut releases = self.sibling();
-                for permit in self.fail_delayed(service.deferred_writes()) {
+                for permit in self.fail_delayed(service.deferred_writes(), &gap_times) {
                     releases.release(permit);
                 }
                 releases.decide().await;

@@ -20,6 +20,7 @@ use tollkeeper_engine::time::Now;
 
 use crate::{BatchReply, Service, lock};
 
+use super::billing::GapTime;
 use super::deferred_writes::DeferredWrites;
 use super::error::CheckError;
 use super::request::ItemView;
@@ -172,12 +173,19 @@ impl DeferredWrites<'_> {
 
     /// Removes from the bill a request that was allowed at `charged` but will not be served.
     ///
-    /// An exact decision is refunded. A local fallback decision leaves a gap instead.
-    pub(super) fn unbill(self, item: ItemView<'_>, limit_id_epoch: LimitIdEpoch, charged: Now) {
+    /// An exact decision is refunded. A local fallback decision has a `gap_time`, and leaves a gap
+    /// instead.
+    pub(super) fn unbill(
+        self,
+        item: ItemView<'_>,
+        limit_id_epoch: LimitIdEpoch,
+        charged: Now,
+        gap_time: Option<GapTime>,
+    ) {
         let loaded = self.core.loaded();
         let totals = self.core.state.totals();
         let span = Span::at(to_epoch_secs(charged.calendar()));
-        let is_exact = item.fallback_cause().is_none();
+        let is_exact = gap_time.is_none();
 
         let mut refunds = Vec::new();
         for (charge, reading) in item.charges().iter().zip(item.readings()) {
@@ -189,11 +197,12 @@ impl DeferredWrites<'_> {
             {
                 continue;
             }
-            if is_exact {
+            let Some(gap_time) = gap_time else {
                 refunds.push(*charge);
-            } else {
-                let gap = Gap { cause: GapCause::InDoubt, span };
-                self.enqueue_event(TotalsEvent::Gap(GapScope::for_charge(charge, span.to), gap));
+                continue;
+            };
+            for (scope, span) in gap_time.place(GapScope::for_charge(charge, span.to)) {
+                self.enqueue_event(TotalsEvent::Gap(scope, Gap { cause: GapCause::InDoubt, span }));
             }
         }
 

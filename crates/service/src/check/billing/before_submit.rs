@@ -10,8 +10,8 @@ use tollkeeper_engine::billing::totals_store::Totals;
 use tollkeeper_engine::rules;
 use tollkeeper_engine::time::Now;
 
-use crate::LoadedPolicy;
 use crate::check::request::{ItemView, Requests};
+use crate::{Core, LoadedPolicy};
 
 use super::mode_gaps::emit_skipped_gaps;
 use super::names::{emit_missing_names, is_for_account, lacks_name};
@@ -21,6 +21,7 @@ use super::names::{emit_missing_names, is_for_account, lacks_name};
 /// Call [`Self::admit`] for each request, [`Self::prepare`] just before pushing that request's
 /// command, and [`Self::finish`] after the last request.
 pub(in crate::check) struct BeforeSubmit<'a> {
+    core: &'a Core,
     totals: &'a Totals,
     loaded: &'a LoadedPolicy,
     /// The encoded events that go at the end of the batch.
@@ -32,12 +33,13 @@ pub(in crate::check) struct BeforeSubmit<'a> {
 impl<'a> BeforeSubmit<'a> {
     #[inline(always)]
     pub(in crate::check) fn new(
-        totals: &'a Totals,
+        core: &'a Core,
         loaded: &'a LoadedPolicy,
         requests: &Requests,
     ) -> Self {
+        let totals = core.state.totals();
         totals.prefetch_customers(requests.charges());
-        Self { totals, loaded, events: Vec::new(), needs_name: false }
+        Self { core, totals, loaded, events: Vec::new(), needs_name: false }
     }
 
     /// Returns false if `batch` has no capacity for the request and its events. They take up to
@@ -83,7 +85,7 @@ impl<'a> BeforeSubmit<'a> {
     /// entry, so that a crash cannot keep the report and lose the gaps.
     #[cold]
     fn collect_events(&mut self, item: ItemView<'_>, now: Now, batch: &mut CommandBatch) {
-        let Self { totals, loaded, needs_name, ref mut events } = *self;
+        let Self { core, totals, loaded, needs_name, ref mut events } = *self;
         let mut encode = |event: TotalsEvent<'_>| match event {
             TotalsEvent::Gap(scope, gap) => totals.encode_gap(scope, gap, events),
             name => name.encode(events),
@@ -98,7 +100,7 @@ impl<'a> BeforeSubmit<'a> {
             emit_missing_names(item, loaded, totals, now, &mut encode);
         }
         if !item.skipped_limits().is_empty() {
-            emit_skipped_gaps(item, loaded, totals, now, &mut encode);
+            emit_skipped_gaps(item, loaded, core, now, &mut encode);
         }
     }
 

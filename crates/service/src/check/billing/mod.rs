@@ -38,5 +38,5 @@ pub(super) mod absence_detector;
 pub(super) mod removal;
 
 pub(super) use before_submit::BeforeSubmit;
-pub(super) use gap_time::estimate_calendar;
+pub(super) use gap_time::{GapTime, estimate_calendar};
 pub(super) use totals::after_outcome;

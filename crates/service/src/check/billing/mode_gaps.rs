@@ -2,20 +2,19 @@
 //! off, blocked or in shadow mode, or a report skipped it.
 
 use tollkeeper_engine::billing::totals::{
-    Gap, GapCause, GapScope, Span, TotalsEvent, Window, to_epoch_secs,
+    Gap, GapCause, GapScope, Span, TotalsEvent, to_epoch_secs,
 };
-use tollkeeper_engine::billing::totals_store::Totals;
 use tollkeeper_engine::chain::are_linked;
 use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::quota::Quota;
-use tollkeeper_engine::time::{Now, UtcTime};
+use tollkeeper_engine::time::Now;
 use tollkeeper_policy::{Limit, Scratch};
 
-use crate::LoadedPolicy;
 use crate::check::deferred_writes::DeferredWrites;
 use crate::check::request::{ItemView, Operation};
+use crate::{Core, LoadedPolicy};
 
-use super::gap_time::estimate_calendar;
+use super::gap_time::GapTime;
 use super::names::Namer;
 
 /// Gaps are rounded outwards to this granularity, so that few requests need an event. A request at
@@ -132,7 +131,7 @@ pub(in crate::check) fn record_unbilled_gaps(
 pub(in crate::check) fn emit_skipped_gaps(
     item: ItemView<'_>,
     loaded: &LoadedPolicy,
-    totals: &Totals,
+    core: &Core,
     now: Now,
     emit: &mut dyn FnMut(TotalsEvent<'_>),
 ) {
@@ -144,8 +143,7 @@ pub(in crate::check) fn emit_skipped_gaps(
         for (limit, total) in
             handle.skipped_totals(request, item.skipped_limits(), &context, scratch)
         {
-            let gap = minute_gap(GapCause::Uncounted, now.calendar());
-            emit_gap(totals, &namer, 0, limit, total, gap, emit);
+            emit_gaps(core, &namer, 0, limit, total, GapCause::Uncounted, emit);
         }
     });
 }
@@ -158,46 +156,38 @@ fn record_mode_gap(
     scope: GapScope,
     cause: GapCause,
 ) {
-    let totals = deferred_writes.core.state.totals();
     let emit = &mut |event: TotalsEvent<'_>| deferred_writes.enqueue_event(event);
-    let node_time = namer.now.calendar();
-    let log = deferred_writes.core.log();
-    let served_at = log.map_or(node_time, |log| estimate_calendar(log, namer.now));
-
-    let has_window_ended = |(_, window): (_, Window)| window.ends_at <= to_epoch_secs(served_at);
-    if served_at > node_time && scope.total.is_none_or(has_window_ended) {
-        // The customer's current window is unknown, and the system clock may be wrong.
-        emit_gap(totals, namer, position, limit, scope, minute_gap(cause, node_time), emit);
-        let scope = GapScope::all(scope.limit);
-        return emit_gap(totals, namer, position, limit, scope, minute_gap(cause, served_at), emit);
-    }
-    emit_gap(totals, namer, position, limit, scope, minute_gap(cause, served_at), emit);
+    emit_gaps(deferred_writes.core, namer, position, limit, scope, cause, emit);
 }
 
-fn minute_gap(cause: GapCause, at: UtcTime) -> Gap {
-    let from = to_epoch_secs(at) / GAP_STEP_SECS * GAP_STEP_SECS;
-    Gap { cause, span: Span { from, to: from.saturating_add(GAP_STEP_SECS - 1) } }
-}
-
-/// Emits `gap` unless it is already recorded, and the customer's name if
-/// that is missing.
-fn emit_gap(
-    totals: &Totals,
+/// Emits the request's gaps unless they are already recorded, and the customer's name if that is
+/// missing.
+fn emit_gaps(
+    core: &Core,
     namer: &Namer<'_>,
     position: usize,
     limit: &Limit,
     scope: GapScope,
-    gap: Gap,
+    cause: GapCause,
     emit: &mut dyn FnMut(TotalsEvent<'_>),
 ) {
-    if totals.has_gap(scope, gap) {
-        return;
-    }
+    let totals = core.state.totals();
+    for (scope, span) in GapTime::new(core, namer.now).place(scope) {
+        let gap = Gap { cause, span: round_outwards(span) };
+        if totals.has_gap(scope, gap) {
+            continue;
+        }
 
-    emit(TotalsEvent::Gap(scope, gap));
-    if let Some((key, _)) = scope.total
-        && !totals.is_named(key, limit.keys.shown_parts)
-    {
-        namer.emit_name(position, key, limit, emit);
+        emit(TotalsEvent::Gap(scope, gap));
+        if let Some((key, _)) = scope.total
+            && !totals.is_named(key, limit.keys.shown_parts)
+        {
+            namer.emit_name(position, key, limit, emit);
+        }
     }
+}
+
+fn round_outwards(Span { from, to }: Span) -> Span {
+    let round_down = |second| second / GAP_STEP_SECS * GAP_STEP_SECS;
+    Span { from: round_down(from), to: u32::saturating_add(round_down(to), GAP_STEP_SECS - 1) }
 }
