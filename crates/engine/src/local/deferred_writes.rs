@@ -22,7 +22,7 @@ use crate::numbering::LimitIdEpoch;
 use crate::quota::Quota;
 use crate::reservation::Step;
 use crate::rules;
-use crate::time::{Now, SECOND, Timestamp, WindowOffset};
+use crate::time::{Now, SECOND, Timestamp, UtcTime, WindowOffset};
 
 use super::admission::{LocalAdmission, is_first_link};
 use super::corrections::Correction;
@@ -189,14 +189,18 @@ impl LocalFallback {
     }
 
     /// Returns, for each calendar limit, the period whose totals would be wrong if this node were
-    /// lost at `now` (Unix seconds).
-    pub fn spans_at_risk(&mut self, now: u32) -> BTreeMap<LimitId, Span> {
+    /// lost at `now`.
+    pub fn spans_at_risk(&mut self, now: Now) -> BTreeMap<LimitId, Span> {
         if !self.is_reconciling() {
             self.pending_events.deferred_spans.clear();
             self.in_doubt.record_deferred_spans(&mut self.pending_events);
         }
         if self.requests_in_flight > 0 {
-            // The log may charge an in-flight request at any time.
+            // The log may charge an in-flight request at any time, and the node's wall time may be
+            // outdated.
+            let awaited_until =
+                UtcTime::from_nanos(now.time.as_nanos()).after(self.in_flight_clock_offset);
+            let now = to_epoch_secs(now.calendar().max(awaited_until));
             for span in self.pending_events.deferred_spans.values_mut() {
                 span.to = span.to.max(now);
             }

@@ -86,6 +86,9 @@ pub struct LocalFallback {
     pending_events: PendingEvents,
     /// The number of requests that have had a response, but whose outcome in the log is awaited.
     requests_in_flight: usize,
+    /// How far the latest clock that dated an in-flight request is ahead of the node's monotonic
+    /// time.
+    in_flight_clock_offset: Nanos,
     is_flushing: bool,
     /// The numbering of the active policy.
     numbering: LimitNumbering,
@@ -173,6 +176,7 @@ impl LocalFallback {
             serial: 0,
             pending_events: PendingEvents::default(),
             requests_in_flight: 0,
+            in_flight_clock_offset: Nanos::ZERO,
             is_flushing: false,
             numbering: LimitNumbering::default(),
             epoch: LimitIdEpoch::default(),
@@ -421,7 +425,13 @@ impl LocalFallback {
     }
 
     /// Records that a request's outcome is awaited. Must be paired with [`Self::end_in_flight`].
-    pub fn begin_in_flight(&mut self, charges: &[Charge], request_span: Span) {
+    ///
+    /// `responded` must have the latest calendar time that the response may have had.
+    pub fn begin_in_flight(&mut self, charges: &[Charge], request_span: Span, responded: Now) {
+        let offset = responded.calendar() - UtcTime::from_nanos(responded.time.as_nanos());
+        if self.requests_in_flight == 0 || offset > self.in_flight_clock_offset {
+            self.in_flight_clock_offset = offset;
+        }
         self.requests_in_flight += 1;
         self.pending_events.record_deferred_span(charges, request_span);
     }

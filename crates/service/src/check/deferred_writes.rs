@@ -12,9 +12,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tollkeeper_engine::batch::{CommandBatch, LogHealth, Outcomes, SubmitError};
 use tollkeeper_engine::billing::BillingCommand;
-use tollkeeper_engine::billing::totals::{
-    Gap, GapCause, GapScope, Span, TotalsEvent, to_epoch_secs,
-};
+use tollkeeper_engine::billing::totals::{Gap, GapCause, GapScope, Span, TotalsEvent};
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::local::{DeferredBatch, LocalFallback};
 
@@ -135,7 +133,8 @@ impl<'a> DeferredWrites<'a> {
     /// Returns, for each limit with totals, the period that would be wrong if this node were lost
     /// now.
     pub fn totals_at_risk(self) -> BTreeMap<LimitId, Span> {
-        let mut at_risk = self.lock().spans_at_risk(to_epoch_secs(self.core.now().calendar()));
+        let mut at_risk =
+            self.lock().spans_at_risk(self.local.fallback_time(self.core, self.core.now()));
         at_risk.retain(|limit, span| {
             self.core.state.totals().may_record_gap(GapScope::all(*limit), *span)
         });

@@ -33,6 +33,8 @@ pub(super) struct InFlightFallbacks {
     service: Arc<Service>,
     /// Each request with the index of its command in the batch.
     requests: Vec<(usize, UnreconciledRequest)>,
+    /// The fallback time of the responses, and their latest possible calendar time.
+    responded: Now,
 }
 
 impl InFlightFallbacks {
@@ -42,15 +44,18 @@ impl InFlightFallbacks {
         mut requests: Vec<(usize, UnreconciledRequest)>,
         submitted_at: u32,
     ) -> Self {
+        let now = service.now();
+        let utc = GapTime::for_fallback(&service, now).latest();
         let mut local = service.deferred_writes().lock();
+        let responded = Now { utc, ..service.check.local.fallback_time(&service, now) };
         for (_, request) in &mut requests {
             request.span.from = request.span.from.min(submitted_at);
             request.renumber(local.numbering());
-            local.begin_in_flight(&request.billable, request.span);
+            local.begin_in_flight(&request.billable, request.span, responded);
         }
         drop(local);
         service.check.local.notify_deferred_writes();
-        Self { service, requests }
+        Self { service, requests, responded }
     }
 
     /// Returns a future that waits for `reply` and reconciles the requests.
@@ -64,10 +69,13 @@ impl InFlightFallbacks {
     }
 
     fn reconcile(&mut self, outcomes: Result<&Outcomes, SubmitError>) {
-        let Self { service, requests } = self;
+        let Self { service, requests, responded } = self;
         let mut local = service.deferred_writes().lock();
         let now = service.check.local.fallback_time(service, service.now());
-        for (number, request) in requests.drain(..) {
+        // Measure the wait on the monotonic clock, because the node's wall time may be outdated.
+        let awaited_until = responded.calendar().after(now.time.since(responded.time));
+        for (number, mut request) in requests.drain(..) {
+            request.awaited_until = to_epoch_secs(awaited_until);
             request.reconcile(LogOutcome::from_outcomes(outcomes, number), &mut local, now);
             local.end_in_flight();
         }

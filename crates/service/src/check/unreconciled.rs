@@ -71,6 +71,8 @@ pub(super) struct UnreconciledRequest {
     /// The node's time of the response. Set only if the system clock was adopted instead, and that
     /// put the request in another window.
     node_second: Option<u32>,
+    /// When the wait for the outcome ended, on the later of the two clocks. 0 if there was no wait.
+    pub(super) awaited_until: u32,
     /// See [`InDoubtRequest::at`].
     in_doubt_since: Timestamp,
     /// The calendar time of the response.
@@ -213,6 +215,7 @@ impl UnreconciledRequest {
             span: Span::at(to_epoch_secs(now.calendar())),
             system_clock_second: None,
             node_second: None,
+            awaited_until: 0,
             in_doubt_since: match command.id() {
                 Some(RequestId::Numbered { .. }) => core.clock.sweep_time(0).time,
                 _ => now.time,
@@ -550,7 +553,16 @@ impl UnreconciledRequest {
             LogOutcome::Unknown => to_epoch_secs(now.calendar()),
             _ => self.span.to,
         };
-        let span = self.span.union(Span::at(charged_by));
+        // If the outcome is unknown, the log may have charged at any time during the wait. `now`
+        // need not show that time, because the node may still be catching up.
+        let is_unknown = matches!(log_outcome, LogOutcome::Unknown);
+        let latest_second = self.system_clock_second.unwrap_or(self.span.to);
+        let waited_secs =
+            if is_unknown { self.awaited_until.saturating_sub(latest_second) } else { 0 };
+        let during_wait = |from| Span { from, to: from + waited_secs };
+        let span = self.span.union(during_wait(self.span.to)).union(Span::at(charged_by));
+        let charged_by =
+            if is_unknown { charged_by.max(during_wait(latest_second).to) } else { charged_by };
 
         let mut has_gaps = false;
         for charge in &self.billable {
@@ -571,10 +583,12 @@ impl UnreconciledRequest {
                 cause => cause,
             };
             if let Some(cause) = cause {
-                let span = if cause == GapCause::Uncounted { self.span } else { span };
+                let is_uncounted = cause == GapCause::Uncounted;
+                let span = if is_uncounted { self.span } else { span };
                 local.record_gap(&[*charge], Gap { cause, span });
                 if let Some(second) = self.system_clock_second {
-                    local.record_gap(&[*charge], Gap { cause, span: Span::at(second) });
+                    let span = if is_uncounted { Span::at(second) } else { during_wait(second) };
+                    local.record_gap(&[*charge], Gap { cause, span });
                 }
                 has_gaps = true;
             }

@@ -101,6 +101,7 @@ fn overage_after_race(state: &State, charges: Vec<Charge>, refunded: u64) -> (Op
         span: Span::at(NOON + 10),
         system_clock_second: None,
         node_second: None,
+        awaited_until: 0,
         in_doubt_since: now.time,
         responded_at: now.utc,
         name_events: Vec::new(),
