@@ -10,11 +10,14 @@ use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
-use tollkeeper_engine::batch::{CommandBatch, LogHealth, Outcomes, SubmitError};
+use tollkeeper_engine::batch::{ANY_POLICY, CommandBatch, LogHealth, Outcomes, SubmitError};
 use tollkeeper_engine::billing::BillingCommand;
-use tollkeeper_engine::billing::totals::{Gap, GapCause, GapScope, Span, TotalsEvent};
+use tollkeeper_engine::billing::totals::{
+    Gap, GapCause, GapScope, Span, TotalsEvent, to_epoch_secs,
+};
 use tollkeeper_engine::charge::LimitId;
-use tollkeeper_engine::local::{DeferredBatch, LocalFallback};
+use tollkeeper_engine::local::{DeferredBatch, LocalFallback, TRUSTED_CLOCK_SKEW_MAX};
+use tollkeeper_engine::time::Now;
 
 use crate::{Consensus, Core, Service};
 
@@ -79,11 +82,28 @@ impl<'a> DeferredWrites<'a> {
     }
 
     /// Returns `true` if a full batch was applied, so that the next can follow immediately.
-    async fn flush_one_batch(self, log: &dyn Consensus) -> bool {
+    ///
+    /// `is_time_confirmed` is whether the node has applied a proposal of its own since the log was
+    /// last unhealthy.
+    async fn flush_one_batch(self, log: &dyn Consensus, is_time_confirmed: &mut bool) -> bool {
+        let is_log_healthy = is_healthy(log);
+        let now = self.core.now();
+        *is_time_confirmed &= is_log_healthy;
+
+        // A flush overrules a system clock that is far ahead, and moves its units back to `now`.
+        // But a healthy node may still be applying old entries, so first rule that out.
+        let lag_secs =
+            to_epoch_secs(log.system_clock()).saturating_sub(to_epoch_secs(now.calendar()));
+        if is_log_healthy && !*is_time_confirmed && lag_secs > TRUSTED_CLOCK_SKEW_MAX {
+            let reply = log.submit(&CommandBatch::default(), ANY_POLICY, None, None);
+            *is_time_confirmed = matches!(reply.await, Ok(Ok(_)));
+            return false;
+        }
+
         // Read the version first, so that the log rejects the batch if the policy changes
         // meanwhile.
         let version = self.core.loaded().policy.log_version();
-        let Some(deferred_batch) = self.next_batch(log) else { return false };
+        let Some(deferred_batch) = self.next_batch(log, is_log_healthy, now) else { return false };
         let is_full = deferred_batch.is_full();
         let reply = (!deferred_batch.batch.commands.is_empty())
             .then(|| log.submit(&deferred_batch.batch, version, None, None));
@@ -97,9 +117,12 @@ impl<'a> DeferredWrites<'a> {
         result.is_ok() && is_full
     }
 
-    fn next_batch(self, log: &dyn Consensus) -> Option<DeferredBatch> {
-        let is_log_healthy = is_healthy(log);
-        let now = self.core.now();
+    fn next_batch(
+        self,
+        log: &dyn Consensus,
+        is_log_healthy: bool,
+        now: Now,
+    ) -> Option<DeferredBatch> {
         let loaded = self.core.loaded();
         let window_of = |id| {
             let (_, limit) = loaded.policy.api_limits().find(|(_, limit)| limit.id == id)?;
@@ -190,14 +213,17 @@ impl<'a> DeferredWrites<'a> {
 /// This task blocks on a lock that frontends hold for every local fallback decision, so it must not
 /// share a thread with Raft.
 pub async fn run_flusher(service: Weak<Service>) {
+    let mut is_time_confirmed = false;
     while let Some(service) = service.upgrade() {
         let Some(log) = service.log() else { return };
         let is_idle = |local: &LocalFallback| !local.has_corrections() && !local.has_events();
         if is_idle(&service.check.local.lock()) {
             let wake_flusher = Arc::clone(&service.check.local.wake_flusher);
             drop(service);
+            // An idle flusher would not notice an outage.
+            is_time_confirmed = false;
             let _ = timeout(IDLE_INTERVAL, wake_flusher.notified()).await;
-        } else if !service.deferred_writes().flush_one_batch(log).await {
+        } else if !service.deferred_writes().flush_one_batch(log, &mut is_time_confirmed).await {
             sleep(RETRY_INTERVAL).await;
         }
     }
