@@ -148,6 +148,11 @@ impl AbsenceDetector<'_> {
             return true;
         };
 
+        // A new leader's time may be outdated until it has applied an entry of its own.
+        if !self.member_sync.commit_events(log, &[]).await {
+            return false;
+        }
+
         // If the node is marked as disconnected, `record_lost_node` covers the earlier time after
         // the removal.
         let now = to_epoch_secs(self.core.now().calendar());
