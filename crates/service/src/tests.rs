@@ -1,16 +1,18 @@
 //! Test helpers, including a fake single-node Raft log that applies command batches to the
 //! service's own state.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
 use tokio::sync::oneshot;
 use tollkeeper_engine::batch::{
-    ANY_POLICY, AppliedBatch, Command, CommandBatch, CommandDetails, Outcomes, SubmitError,
+    ANY_POLICY, AppliedBatch, Command, CommandBatch, CommandDetails, LogHealth, Outcomes,
+    SubmitError,
 };
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::{Decision, Reading};
 use tollkeeper_engine::shares::FlushWait;
-use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
+use tollkeeper_engine::time::{Nanos, Now, Timestamp, UtcTime};
 use tollkeeper_redis::evaluator::{EvaluationMode, Evaluator};
 
 use super::{BatchReply, Consensus, LoadedPolicy, Peers, Service};
@@ -31,6 +33,9 @@ struct State {
     has_format_4_member: bool,
     is_catching_up: bool,
     system_clock: UtcTime,
+    is_partitioned: bool,
+    entry_time: Option<Now>,
+    peer: Option<u64>,
 }
 
 struct Waiting {
@@ -65,6 +70,21 @@ impl Log {
     /// Says whether the node has yet to apply an entry that was created after it started.
     pub fn set_catching_up(&self, is_catching_up: bool) {
         self.state.lock().unwrap().is_catching_up = is_catching_up;
+    }
+
+    /// Makes the log report that it has no quorum, so that requests fall back without waiting.
+    pub fn set_partitioned(&self, is_partitioned: bool) {
+        self.state.lock().unwrap().is_partitioned = is_partitioned;
+    }
+
+    /// Sets the timestamp of later entries. Applying one sets the service's clock.
+    pub fn set_entry_time(&self, now: Now) {
+        self.state.lock().unwrap().entry_time = Some(now);
+    }
+
+    /// Lists `node` as a member that does not respond.
+    pub fn set_absent_peer(&self, node: u64) {
+        self.state.lock().unwrap().peer = Some(node);
     }
 
     /// Returns the number of command batches submitted.
@@ -109,6 +129,9 @@ impl Log {
 
     fn apply(&self, Waiting { mut batch, policy, reply }: Waiting) {
         let service = self.service.upgrade().expect("a service asks");
+        if let Some(now) = self.state.lock().unwrap().entry_time {
+            service.clock.sync_to_entry(now);
+        }
         if let [Command::Evaluate { bytes_max, .. }] = batch.commands[..] {
             let (state, mut record) = (&service.state, Vec::new());
             let now = || service.clock.sweep_time(0);
@@ -142,6 +165,10 @@ impl Log {
 
 /// This is node 0, so its response to HELLO equals that of a standalone node.
 impl Peers for Log {
+    fn connectivity(&self) -> BTreeMap<u64, bool> {
+        self.state.lock().unwrap().peer.into_iter().map(|node| (node, false)).collect()
+    }
+
     fn upgrade_blocker(&self, change: crate::GatedChange) -> Option<String> {
         let is_unknown = change == crate::GatedChange::Override
             && self.state.lock().unwrap().has_format_4_member;
@@ -160,6 +187,14 @@ impl Consensus for Log {
 
     fn has_caught_up(&self) -> bool {
         !self.state.lock().unwrap().is_catching_up
+    }
+
+    fn log_health(&self, _: Option<Nanos>) -> LogHealth {
+        if self.state.lock().unwrap().is_partitioned {
+            LogHealth::Stalled(SubmitError::NoQuorum)
+        } else {
+            LogHealth::Healthy
+        }
     }
 
     fn try_allow(&self, _: &[Charge], _: u64, _: Now, _: &mut Vec<Reading>) -> Option<Decision> {

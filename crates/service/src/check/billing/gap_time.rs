@@ -86,3 +86,6 @@ impl GapTime {
 pub(in crate::check) fn estimate_calendar(log: &dyn Consensus, now: Now) -> UtcTime {
     if log.has_caught_up() { now.calendar() } else { now.calendar().max(log.system_clock()) }
 }
+
+#[cfg(test)]
+mod tests;

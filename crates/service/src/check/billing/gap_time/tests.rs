@@ -1,0 +1,298 @@
+//! Tests that a node whose time is outdated still marks the window in which it served a request.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+use tollkeeper_engine::billing::BillingCommand;
+use tollkeeper_engine::billing::totals::{
+    GapCause, Span, TotalsEvent, Window, from_epoch_secs, to_epoch_secs,
+};
+use tollkeeper_engine::key::{Key, Seed};
+use tollkeeper_engine::rules;
+use tollkeeper_engine::time::{Nanos, Now, UtcTime};
+use tollkeeper_platform::clock::Clock;
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_policy::{Handle, Policy, Request, Source};
+
+use crate::check::run_flusher;
+use crate::tests::{Log, moment};
+use crate::{Intent, LoadedPolicy, RawIdempotencyKey, RequestBatch, Service, SharedDecider};
+
+const DAY: u32 = 86_400;
+const PLAN: &str = "plan = { on = 'all', per = ['team'], calendar = '9/day', keep = '9day'";
+
+/// The time of the node's last log entry, in Unix seconds.
+fn last_entry() -> u32 {
+    to_epoch_secs(moment().utc)
+}
+
+fn day_of(second: u32) -> Window {
+    let opens_at = second / DAY * DAY;
+    Window { opens_at, ends_at: opens_at + DAY }
+}
+
+fn after_last_entry(seconds: u32) -> Now {
+    let elapsed = Nanos::from_secs(seconds.into());
+    Now::new(moment().time.after(elapsed), moment().utc.after(elapsed))
+}
+
+struct Node {
+    service: Arc<Service>,
+    log: Arc<Log>,
+    batch: RequestBatch,
+}
+
+impl Node {
+    /// Returns a healthy node whose own time is [`last_entry`].
+    fn new(limits: &str, system_second: u32) -> Self {
+        let text = &format!("schema = 1\n[api.a]\nclass.all = ['GET *']\n[api.a.limit]\n{limits}");
+        let seed = Seed::new([7; 16]);
+        let policy = Policy::compile(&[Source { name: "p", text }], &seed).unwrap();
+        let loaded = LoadedPolicy::new(policy, "a test".to_owned(), UtcTime::from_nanos(0));
+        let service = Service::new(1000, 10, [9; 16], &seed, Clock::start(), loaded).unwrap();
+        let log = Log::decides_for(&service);
+        log.set_system_clock(from_epoch_secs(system_second));
+        let batch = RequestBatch::new(&SharedDecider::new(Protocol::Admin, &service));
+        Self { service, log, batch }
+    }
+
+    /// Adds a request that has only the attribute `team`.
+    fn push(&mut self, add: impl FnOnce(&mut RequestBatch, &Handle, Request<'_>)) {
+        let loaded = Arc::clone(self.batch.loaded());
+        let handle = loaded.policy.find_handle("a", Some("all")).unwrap();
+        let mut values = vec![None; handle.slots().len()];
+        values[handle.slot("team").unwrap()] = Some(&b"t"[..]);
+        add(&mut self.batch, handle, Request { values: &values, costs: &[] });
+    }
+
+    fn push_check(&mut self) {
+        self.push(|batch, handle, request| _ = batch.check(handle, &request, Intent::Charge));
+    }
+
+    /// Allows a check by local fallback, while the log still has the check.
+    async fn allow_in_flight(&mut self) {
+        self.log.pause();
+        self.push_check();
+        self.batch.respond_before(moment().time.after(Nanos::from_secs(60)));
+        self.batch.decide().await;
+    }
+
+    /// Ends a partition, and flushes the deferred writes.
+    async fn flush(&self) {
+        self.log.set_partitioned(false);
+        tokio::spawn(run_flusher(Arc::downgrade(&self.service)));
+        sleep(Duration::from_secs(1)).await;
+    }
+
+    /// Replicates the gaps that the node would store at a shutdown, and returns their customers.
+    fn replicate_gaps(&self) -> Vec<Key> {
+        let mut keys = Vec::new();
+        for stored in self.service.deferred_writes().drain() {
+            let mut events = &stored.payload[..];
+            while let Some(event) = TotalsEvent::decode(&mut events) {
+                if let TotalsEvent::Gap(scope, _) = event {
+                    keys.extend(scope.total.map(|(key, _)| key));
+                }
+                self.service.state.apply_billing(BillingCommand::Event(
+                    event,
+                    self.service.now(),
+                    self.service.growth_budget(),
+                ));
+            }
+        }
+        keys
+    }
+
+    /// Returns the causes of the gaps that contain each of `seconds`, in the total of that day.
+    fn causes_at<const N: usize>(&self, seconds: [u32; N]) -> [Vec<GapCause>; N] {
+        let mut keys = self.replicate_gaps();
+        keys.extend(self.batch.charges.iter().map(|charge| charge.key));
+        let totals = self.service.state.totals();
+        seconds.map(|second| {
+            let day = day_of(second);
+            let head = totals.head();
+            let mut gaps: Vec<_> =
+                head.series.values().flat_map(|series| series.record.gaps.within(day)).collect();
+            for key in &keys {
+                totals.with_customer(*key, |customer| gaps.extend(customer.own_gaps(day)));
+            }
+            gaps.retain(|gap| gap.span.covers(Span::at(second)));
+            BTreeSet::from_iter(gaps.iter().map(|gap| gap.cause)).into_iter().collect()
+        })
+    }
+
+    fn span_at_risk(&self) -> Span {
+        self.service.deferred_writes().totals_at_risk().pop_first().unwrap().1
+    }
+}
+
+/// Regression: only a restarted node counted as outdated, although a node's time also moves back
+/// while it applies the entries that it missed in a partition.
+#[tokio::test(start_paused = true)]
+async fn a_limit_that_is_off_leaves_a_gap_after_a_partition() {
+    for lag in [3600, DAY, 3 * DAY] {
+        let served_at = last_entry() + lag;
+        let mut node = Node::new(&format!("{PLAN}, mode = 'off' }}"), served_at);
+        node.log.set_partitioned(true);
+        node.push_check();
+        node.batch.decide().await;
+        assert_eq!(node.causes_at([last_entry(), served_at]), [[GapCause::Off]; 2], "{lag}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_healthy_node_ignores_a_wrong_system_clock() {
+    let wrong = last_entry() + DAY;
+    let mut node = Node::new(&format!("{PLAN}, mode = 'off' }}"), wrong);
+    node.push_check();
+    node.batch.decide().await;
+    assert_eq!(node.causes_at([last_entry(), wrong]), [vec![GapCause::Off], vec![]]);
+}
+
+/// Regression: the gap had the node's outdated time, while the log charged the report's other
+/// limits at the current time.
+#[tokio::test(start_paused = true)]
+async fn a_limit_that_a_report_skips_leaves_a_gap_on_that_day() {
+    let served_at = last_entry() + DAY;
+    // The report has no status.
+    let tokens = "tokens = { on = 'all', per = ['team'], fixed = '9/day', charge = 'reported' }";
+    let mut node =
+        Node::new(&format!("{PLAN}, charge = {{ status = '200' }} }}\n{tokens}"), served_at);
+    node.log.set_catching_up(true);
+    node.log.set_entry_time(after_last_entry(DAY));
+    node.push(|batch, handle, request| _ = batch.report(handle, request, None));
+    node.batch.decide().await;
+    assert_eq!(node.causes_at([served_at]), [[GapCause::Uncounted]]);
+}
+
+/// Regression: a gap dated by a wrong clock was merged with others, and so marked every day in
+/// between.
+#[tokio::test(start_paused = true)]
+async fn a_wrong_clock_marks_only_its_own_day() {
+    let wrong = last_entry() + 900 * DAY;
+    let mut node = Node::new(&format!("{PLAN}, mode = 'off' }}"), wrong);
+    node.log.set_catching_up(true);
+    for system_second in [wrong, last_entry() + DAY] {
+        node.log.set_system_clock(from_epoch_secs(system_second));
+        node.push_check();
+        node.batch.decide().await;
+    }
+    assert_eq!(node.causes_at([wrong - DAY, wrong]), [vec![], vec![GapCause::Off]]);
+}
+
+/// Regression: the request was billed on the system clock's day, and its gap was on the node's.
+#[tokio::test(start_paused = true)]
+async fn a_parked_request_that_is_never_served_leaves_a_gap_where_it_is_billed() {
+    let served_at = last_entry() + DAY;
+    let smooth = "smooth = { on = 'all', per = ['team'], bucket = '1/min', delay = '2min' }";
+    let mut node = Node::new(&format!("{PLAN} }}\n{smooth}"), served_at);
+    node.log.set_catching_up(true);
+    node.log.set_partitioned(true);
+    node.push_check();
+    node.push_check();
+    let shut_down = async {
+        sleep(Duration::from_secs(1)).await;
+        node.log.set_catching_up(false);
+        node.service.drain();
+    };
+    tokio::join!(node.batch.decide_and_park(|| Some(Nanos::from_secs(120))), shut_down);
+    node.service.clock.sync_to_entry(after_last_entry(DAY + 2));
+    node.flush().await;
+    assert_eq!(node.causes_at([served_at]), [[GapCause::InDoubt]]);
+}
+
+/// Regression: the gap ended at the node's outdated time, so it missed the day on which the log may
+/// have charged the request.
+#[tokio::test(start_paused = true)]
+async fn an_unknown_outcome_leaves_a_gap_until_the_wait_ends() {
+    let midnight = day_of(last_entry()).ends_at;
+    for is_restarted in [true, false] {
+        let mut node = Node::new(&format!("{PLAN} }}"), midnight - 2);
+        node.log.set_catching_up(is_restarted);
+        node.allow_in_flight().await;
+        node.service.clock.sync_to_entry(after_last_entry(5));
+        node.log.lose_replies();
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(node.causes_at([midnight + 2]), [[GapCause::InDoubt]], "{is_restarted}");
+    }
+}
+
+/// Regression: the gap that a crash would have left ended at the node's outdated time.
+#[tokio::test(start_paused = true)]
+async fn a_request_in_flight_puts_the_current_time_at_risk() {
+    for (is_restarted, lag) in [(true, DAY), (true, 3 * DAY), (false, DAY)] {
+        let served_at = last_entry() + lag;
+        let mut node = Node::new(&format!("{PLAN} }}"), served_at);
+        node.log.set_catching_up(is_restarted);
+        node.allow_in_flight().await;
+        assert_eq!(node.span_at_risk().to, served_at, "{is_restarted}, {lag}");
+        node.service.clock.sync_to_entry(after_last_entry(6));
+        assert!(node.span_at_risk().covers(Span::at(served_at + 5)), "{is_restarted}, {lag}");
+    }
+}
+
+/// Regression: a denial whose earlier attempt may be in the log was dated by the node's outdated
+/// time, if the node could not adopt its system clock.
+#[tokio::test(start_paused = true)]
+async fn a_denial_in_doubt_is_dated_by_both_clocks() {
+    for (is_restarted, lag) in [(true, 3 * DAY), (false, DAY)] {
+        let denied_at = last_entry() + lag;
+        let mut node = Node::new(&format!("{PLAN}, when_unavailable = 'deny' }}"), denied_at);
+        node.log.set_catching_up(is_restarted);
+        node.log.set_partitioned(true);
+        node.push(|batch, handle, request| {
+            batch.check(handle, &request, Intent::Charge);
+            let key = RawIdempotencyKey { principal: "", text: b"order-1" };
+            batch.set_last_idempotency_key(handle, key).unwrap();
+        });
+        node.batch.decide().await;
+        assert_eq!(node.span_at_risk().to, denied_at, "{lag}");
+        assert_eq!(node.causes_at([denied_at]), [[GapCause::InDoubt]], "{lag}");
+    }
+}
+
+/// Regression: a node that was applying the entries it had missed took its own decisions for those
+/// of a wrong clock. It moved their units to the outdated day, and neither total had a gap.
+#[tokio::test(start_paused = true)]
+async fn a_flush_does_not_move_units_to_an_outdated_day() {
+    let served_at = day_of(last_entry()).ends_at + 600;
+    let lag = served_at - last_entry();
+    let mut node = Node::new(&format!("{PLAN} }}"), served_at);
+    node.service.clock.sync_to_entry(after_last_entry(lag));
+    node.log.set_partitioned(true);
+    node.push_check();
+    node.batch.decide().await;
+    let key = node.batch.item(0).operands().charges[0].key;
+
+    node.log.set_entry_time(after_last_entry(lag + 1));
+    node.service.clock.sync_to_entry(moment());
+    node.flush().await;
+    let units = node.service.state.totals().with_customer(key, |customer| {
+        [last_entry(), served_at].map(|second| customer.units(day_of(second)))
+    });
+    assert_eq!(units, Some([None, Some(1)]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_with_a_wrong_system_clock_still_flushes() {
+    let mut node = Node::new(&format!("{PLAN} }}"), last_entry() + 3600);
+    node.log.set_partitioned(true);
+    node.push_check();
+    node.batch.decide().await;
+    node.flush().await;
+    assert_eq!(node.service.local_fallback().stats().charged, 1);
+}
+
+/// Regression: a new leader dated the gap before it had applied an entry of its own.
+#[tokio::test(start_paused = true)]
+async fn a_removal_without_sync_states_leaves_a_gap_at_the_log_time() {
+    let removed_at = last_entry() + DAY;
+    let node = Node::new(&format!("{PLAN} }}"), removed_at);
+    node.service.state.reset_rules_version(rules::GAPS);
+    node.log.set_absent_peer(2);
+    node.log.set_entry_time(after_last_entry(DAY));
+    assert!(node.service.absence_detector().record_removal_gap(2).await);
+    assert_eq!(node.causes_at([last_entry(), removed_at]), [vec![], vec![GapCause::NodeLost]]);
+}
