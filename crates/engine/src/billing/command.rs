@@ -3,7 +3,7 @@
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-use crate::charge::{Charge, LimitId};
+use crate::charge::LimitId;
 use crate::growth_budget::GrowthBudget;
 use crate::time::{Now, UtcTime};
 
@@ -30,6 +30,4 @@ pub enum BillingCommand<'a> {
     SyncMembers { members: &'a [u64], proposers: &'a [u64], before: u32, now: Now },
     /// Applies an event on a standalone node. A cluster sends its events through the log.
     Event(TotalsEvent<'a>, Now, GrowthBudget),
-    /// Adds the units of a check that a standalone node has decided on the table directly.
-    PostCharge { charge: &'a Charge, units: u64, now: Now, growth_budget: GrowthBudget },
 }

@@ -592,9 +592,6 @@ impl Billing {
                 self.totals.record_proposers(proposers, now);
             }
             Event(event, now, mut budget) => self.totals.apply_event(event, now, &mut budget),
-            PostCharge { charge, units, now, growth_budget } => {
-                self.totals.post_charge(charge, units, now, &growth_budget);
-            }
         }
     }
 

@@ -5,14 +5,13 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use tollkeeper_engine::billing::BillingCommand;
+use tollkeeper_engine::batch::{Command, CommandDetails, Operands, Outcome};
 use tollkeeper_engine::billing::totals::{page_of, to_epoch_secs};
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::rules;
-use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
 use tollkeeper_platform::clock::Clock;
 use tollkeeper_policy::{Policy, Request, Scratch, Source, parse_time};
@@ -93,21 +92,14 @@ impl Shop {
 
     fn allows(&mut self, sent: &[(&str, &str)], cost: u64) -> bool {
         let charge = Charge { cost, ..self.resolve(sent) };
-        let state = self.service.state();
-        let now = self.service.now();
-        let decision =
-            state.table().pin().check(&[charge], &mut DecisionClock::at(now), &mut Vec::new());
-        let is_allowed = decision.unwrap().verdict == Verdict::Allow;
-        if is_allowed {
-            let growth_budget = Default::default();
-            state.apply_billing(BillingCommand::PostCharge {
-                charge: &charge,
-                units: cost,
-                now,
-                growth_budget,
-            });
-        }
-        is_allowed
+        let outcome = self.service.state().apply_at(
+            Command::Check { charges: 1, id: None },
+            Operands { charges: &[charge], ..Operands::default() },
+            self.service.now(),
+            &mut CommandDetails::default(),
+        );
+        let Outcome::Decided(decision) = outcome else { panic!("{outcome:?}") };
+        decision.verdict == Verdict::Allow
     }
 
     /// Imports rows, and returns what the operator is told.
