@@ -11,7 +11,7 @@ use tollkeeper_engine::shares::{FlushWait, Lease, Share, ShareHolderId, ShareHol
 use tollkeeper_engine::time::Nanos;
 
 use super::*;
-use crate::check::request::ItemStage;
+use crate::check::request::Intent;
 use crate::tests::moment;
 use crate::{BatchReply, Peers};
 
@@ -116,8 +116,7 @@ impl Node {
             Ok(DecisionPath::DenialShortcut(_)) => "denial",
             Ok(DecisionPath::Unavailable(_)) => "without log",
             Ok(DecisionPath::Log(_)) => {
-                requests.items[index].stage = ItemStage::Submitted(index);
-                requests.items[index].is_denied_by_table = selector.is_denied_by_table;
+                requests.item_mut(index).submit(index, selector.is_denied_by_table);
                 "log"
             }
             Err(error) => error.code(),
@@ -142,16 +141,13 @@ fn check(requests: &mut Requests, charge: Charge) -> usize {
 }
 
 #[test]
-fn a_single_node_performs_everything_on_its_own_table() {
-    let mut requests = Requests::default();
-    check(&mut requests, charge(EXACT, "fresh"));
-    requests.amend_inline(charge(EXACT, "spent"), Amend::Set(0), None);
-    requests.open_session(1);
-    let node = Node::new();
-    for item in &requests.items {
-        assert!(uses_local_table(None, item));
-        assert!(!uses_local_table(Some(&node), item));
-    }
+fn changes_of_state_need_the_log_in_a_cluster() {
+    let paths = Node::new().paths(|requests| {
+        check(requests, charge(EXACT, "fresh"));
+        requests.amend_inline(charge(EXACT, "spent"), Amend::Set(0), None);
+        requests.open_session(1);
+    });
+    assert_eq!(paths, ["log"; 3]);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Tests that the fast path for plain checks agrees with the slow path.
+//! Tests that a deadline that is met changes no reply, metric or log line.
 
 use tollkeeper_engine::test_effort::tiered;
 use tollkeeper_platform::metrics::cells::OutcomeLabel;
@@ -123,14 +123,13 @@ fn run(reads: &[Read], keys_max: u64, deadline: Option<u64>) -> (Vec<u8>, Vec<u6
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(tiered(24, 128, 128)))]
 
-    /// A deadline forces a check onto the slow path.
     #[test]
-    fn a_plain_check_equals_one_with_a_distant_deadline(
+    fn a_distant_deadline_changes_nothing(
         reads in vec((0..50u64, any::<bool>(), vec(picked(), 1..60)), 1..6),
         keys_max in prop_oneof![3 => Just(1000), 1 => 5..20u64],
     ) {
-        let (plain, general) = (run(&reads, keys_max, None), run(&reads, keys_max, Some(u64::MAX)));
-        prop_assert_eq!(without_log_position(&plain.0), without_log_position(&general.0));
-        prop_assert_eq!(plain, general);
+        let (without, with) = (run(&reads, keys_max, None), run(&reads, keys_max, Some(u64::MAX)));
+        prop_assert_eq!(without_log_position(&without.0), without_log_position(&with.0));
+        prop_assert_eq!(without, with);
     }
 }

@@ -108,7 +108,7 @@ impl Node {
     /// Returns the causes of the gaps that contain each of `seconds`, in the total of that day.
     fn causes_at<const N: usize>(&self, seconds: [u32; N]) -> [Vec<GapCause>; N] {
         let mut keys = self.replicate_gaps();
-        keys.extend(self.batch.charges.iter().map(|charge| charge.key));
+        keys.extend(self.batch.charges().iter().map(|charge| charge.key));
         let totals = self.service.state.totals();
         seconds.map(|second| {
             let day = day_of(second);
