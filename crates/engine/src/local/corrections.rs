@@ -23,7 +23,7 @@ use crate::time::Timestamp;
 
 use super::admission::LocalAdmission;
 use super::counters::CounterId;
-use super::pending_events::PendingEvents;
+use super::pending_events::{PendingEvents, TRUSTED_CLOCK_SKEW_MAX};
 use super::stats::UnchargedReason;
 
 /// A deferred write that corrects a difference between a response and the log.
@@ -153,6 +153,8 @@ impl Correction {
     /// Records a gap if the correction ends a reservation that may be gone by `second`. The
     /// reservation's estimate has then been billed.
     pub(super) fn record_gap_if_late(&self, second: u32, pending_events: &mut PendingEvents) {
+        // The node's time may lag this far behind the system clock, which may have dated the span.
+        let second = second.saturating_add(TRUSTED_CLOCK_SKEW_MAX);
         if let Self::Revoke { charges, span, .. } | Self::Cancel { charges, span, .. } = self
             && charges.iter().all(|charge| charge.cost == 0)
             && u64::from(second.saturating_sub(span.from)) >= LATE_SETTLEMENT_MAX.as_secs_ceil()

@@ -292,6 +292,31 @@ fn a_late_charge_with_an_unknown_outcome_is_not_sent_again() {
     assert_eq!((node.used(day, at(2)), node.uncharged(UnchargedReason::UnknownOutcome)), (2, 2));
 }
 
+/// Regression: the reservation was dated by the system clock, and its age was measured by the node's
+/// time. That time may be 300 s behind, so a reservation that was gone left no gap.
+#[test]
+fn ending_a_reservation_that_may_be_gone_by_either_clock_leaves_a_gap() {
+    let id = crate::session::IdempotencyKey {
+        hash: Default::default(),
+        request_hash: 1,
+        ttl_secs: 600,
+        owner: 0,
+        is_adjustment: false,
+    };
+    for (age_secs, has_gap) in [(0, false), (299, false), (300, true), (600, true)] {
+        let mut node = Node::new(1 << 20);
+        keep(&node, [10, 20]);
+        let (charges, span) = (vec![charge(0, daily(5, at(0)), 0)], Span::at(START as u32 + 1000));
+        node.local.enqueue_correction(Correction::Revoke { charges, id, span, is_replay: true });
+        let flush =
+            node.local.begin_flush(node.state.totals(), true, at(1000 + age_secs), |_| None);
+        let event = TotalsEvent::decode(&mut &flush.batch.payload[..]);
+        let gap = Gap { cause: GapCause::InDoubt, span };
+        let found = matches!(event, Some(TotalsEvent::Gap(_, found)) if found == gap);
+        assert_eq!(found, has_gap, "{age_secs}");
+    }
+}
+
 #[test]
 fn a_reset_ends_fallback_units_and_what_is_deferred() {
     let (mut node, day) = (Node::new(1 << 20), charge(0, daily(5, at(0)), 1));
