@@ -32,6 +32,7 @@ struct State {
     commands: usize,
     has_format_4_member: bool,
     is_catching_up: bool,
+    can_time_jump: bool,
     system_clock: UtcTime,
     is_partitioned: bool,
     entry_time: Option<Now>,
@@ -70,6 +71,12 @@ impl Log {
     /// Says whether the node has yet to apply an entry that was created after it started.
     pub fn set_catching_up(&self, is_catching_up: bool) {
         self.state.lock().unwrap().is_catching_up = is_catching_up;
+    }
+
+    /// Makes a step of the service's clock stand for a node that catches up, instead of for time
+    /// that passes.
+    pub fn allow_time_jumps(&self) {
+        self.state.lock().unwrap().can_time_jump = true;
     }
 
     /// Makes the log report that it has no quorum, so that requests fall back without waiting.
@@ -178,7 +185,7 @@ impl Peers for Log {
 
 impl Consensus for Log {
     fn can_time_jump(&self) -> bool {
-        false
+        self.state.lock().unwrap().can_time_jump
     }
 
     fn system_clock(&self) -> UtcTime {

@@ -10,7 +10,7 @@ use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
-use tollkeeper_engine::batch::{ANY_POLICY, CommandBatch, LogHealth, Outcomes, SubmitError};
+use tollkeeper_engine::batch::{CommandBatch, LogHealth, Outcomes, SubmitError};
 use tollkeeper_engine::billing::BillingCommand;
 use tollkeeper_engine::billing::totals::{
     Gap, GapCause, GapScope, Span, TotalsEvent, to_epoch_secs,
@@ -87,16 +87,21 @@ impl<'a> DeferredWrites<'a> {
     /// last unhealthy.
     async fn flush_one_batch(self, log: &dyn Consensus, is_time_confirmed: &mut bool) -> bool {
         let is_log_healthy = is_healthy(log);
-        let now = self.core.now();
         *is_time_confirmed &= is_log_healthy;
+        if is_log_healthy && self.has_provisional_times() {
+            *is_time_confirmed = self.confirm_time(log).await;
+            if !*is_time_confirmed {
+                return false;
+            }
+        }
+        let now = self.core.now();
 
         // A flush overrules a system clock that is far ahead, and moves its units back to `now`.
         // But a healthy node may still be applying old entries, so first rule that out.
         let lag_secs =
             to_epoch_secs(log.system_clock()).saturating_sub(to_epoch_secs(now.calendar()));
         if is_log_healthy && !*is_time_confirmed && lag_secs > TRUSTED_CLOCK_SKEW_MAX {
-            let reply = log.submit(&CommandBatch::default(), ANY_POLICY, None, None);
-            *is_time_confirmed = matches!(reply.await, Ok(Ok(_)));
+            *is_time_confirmed = self.confirm_time(log).await;
             return false;
         }
 
@@ -188,7 +193,8 @@ impl<'a> DeferredWrites<'a> {
     fn is_busy(self, log: &dyn Consensus) -> bool {
         let is_log_healthy = is_healthy(log);
         let local = self.local.lock();
-        local.has_in_flight() || (is_log_healthy && local.is_reconciling())
+        local.has_in_flight()
+            || (is_log_healthy && (local.is_reconciling() || self.has_provisional_times()))
     }
 
     /// Removes all deferred writes, to be saved for the next incarnation. [`run_flusher`] must have
@@ -217,7 +223,9 @@ pub async fn run_flusher(service: Weak<Service>) {
     while let Some(service) = service.upgrade() {
         let Some(log) = service.log() else { return };
         let is_idle = |local: &LocalFallback| !local.has_corrections() && !local.has_events();
-        if is_idle(&service.check.local.lock()) {
+        if is_idle(&service.check.local.lock())
+            && !service.deferred_writes().has_provisional_times()
+        {
             let wake_flusher = Arc::clone(&service.check.local.wake_flusher);
             drop(service);
             // An idle flusher would not notice an outage.

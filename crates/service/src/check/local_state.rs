@@ -13,6 +13,8 @@ use tollkeeper_engine::time::{Nanos, Now, Timestamp};
 
 use crate::{Core, lock};
 
+use super::billing::ProvisionalTimes;
+
 /// The memory for local fallback on a node that has no memory budget.
 const BYTES_MAX: u64 = 8 << 20;
 
@@ -30,6 +32,8 @@ pub(super) struct LocalState {
     /// The latest fallback time that a standalone node has used. Relaxed ordering is enough,
     /// because the lock orders its uses.
     pub(super) latest_nanos: AtomicU64,
+    /// Never lock `local` while holding this lock.
+    pub(super) provisional_times: Mutex<ProvisionalTimes>,
     /// Wakes the task that replicates deferred writes.
     pub(super) wake_flusher: Arc<Notify>,
     /// Wakes the task that records deferred writes on disk.
@@ -52,6 +56,7 @@ impl LocalState {
             reset_receiver: Mutex::new(reset_receiver),
             has_resets: AtomicBool::new(false),
             latest_nanos: AtomicU64::new(0),
+            provisional_times: Mutex::default(),
             wake_flusher: Arc::default(),
             writes_deferred: Notify::new(),
             background_runtime: OnceLock::new(),

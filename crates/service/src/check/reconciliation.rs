@@ -16,7 +16,7 @@ use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::local::{Correction, Resolution, UnchargedReason};
 use tollkeeper_engine::numbering::LimitIdEpoch;
 use tollkeeper_engine::session::RequestId;
-use tollkeeper_engine::time::Now;
+use tollkeeper_engine::time::{Nanos, Now};
 
 use crate::{BatchReply, Service, lock};
 
@@ -76,7 +76,9 @@ impl InFlightFallbacks {
         let awaited_until = responded.calendar().after(now.time.since(responded.time));
         for (number, mut request) in requests.drain(..) {
             request.awaited_until = to_epoch_secs(awaited_until);
-            request.reconcile(LogOutcome::from_outcomes(outcomes, number), &mut local, now);
+            let log_outcome = LogOutcome::from_outcomes(outcomes, number);
+            service.deferred_writes().record_provisional_times(&request, log_outcome, *responded);
+            request.reconcile(log_outcome, &mut local, now);
             local.end_in_flight();
         }
         service.check.local.notify_deferred_writes();
@@ -157,8 +159,24 @@ impl DeferredWrites<'_> {
 
         let is_unknown = matches!(error, CheckError::Undecided(SubmitError::UnknownOutcome));
         let log_outcome = if is_unknown { LogOutcome::Unknown } else { LogOutcome::NotApplied };
+        let responded = Now::new(now.time, GapTime::for_fallback(self.core, now).latest());
+        self.record_provisional_times(&request, log_outcome, responded);
         request.reconcile(log_outcome, &mut local, now);
         self.local.notify_deferred_writes();
+    }
+
+    /// Remembers the totals that depend on the date of a fallback response. `responded` has the
+    /// fallback time of the response, and its latest possible calendar time.
+    fn record_provisional_times(
+        self,
+        request: &UnreconciledRequest,
+        log_outcome: LogOutcome<'_>,
+        responded: Now,
+    ) {
+        let uptime = Nanos::new(responded.time.as_nanos());
+        for total in request.dated_totals(log_outcome) {
+            self.record_provisional_time(total, responded.calendar(), uptime);
+        }
     }
 
     /// Records gaps for what was served, because a standalone node charges nothing afterwards.

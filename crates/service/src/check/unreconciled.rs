@@ -25,7 +25,7 @@
 use tollkeeper_engine::batch::{Command, Outcome, Outcomes, SubmitError};
 use tollkeeper_engine::billing::payment::refund_by_link;
 use tollkeeper_engine::billing::totals::{
-    Gap, GapCause, Span, Window, from_epoch_secs, is_billed, to_epoch_secs,
+    Gap, GapCause, GapScope, Span, Window, from_epoch_secs, is_billed, to_epoch_secs,
 };
 use tollkeeper_engine::chain::are_linked;
 use tollkeeper_engine::charge::{Amend, Charge, ChargeOn, Effect};
@@ -42,8 +42,8 @@ use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
 
 use crate::{Consensus, Core, LoadedPolicy};
 
-use super::billing::estimate_calendar;
 use super::billing::names::emit_missing_names;
+use super::billing::{DatedTotal, estimate_calendar};
 use super::request::ItemView;
 
 /// A request that was responded to without an outcome from the log.
@@ -594,6 +594,23 @@ impl UnreconciledRequest {
             }
         }
         has_gaps
+    }
+
+    /// Returns the totals that are wrong, or have a misplaced gap, if the response is dated too
+    /// early.
+    pub(super) fn dated_totals(&self, log_outcome: LogOutcome<'_>) -> Vec<DatedTotal> {
+        let mut totals = Vec::new();
+        for charge in &self.billable {
+            let scope = GapScope::for_charge(charge, self.span.to);
+            let total = |cause| DatedTotal { epoch: self.limit_id_epoch, scope, cause };
+            totals.extend(self.gap_cause(charge, log_outcome).map(|cause| total(Some(cause))));
+            // An earlier attempt of a denied request may have been charged.
+            let may_have_units = self.is_admitted(charge)
+                || self.command.id().is_some()
+                || !matches!(log_outcome, LogOutcome::NotApplied | LogOutcome::Denied);
+            totals.extend(may_have_units.then(|| total(None)));
+        }
+        totals
     }
 
     /// Records gaps, queues corrections and resolves the fallback units, according to

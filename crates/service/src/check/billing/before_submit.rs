@@ -11,7 +11,7 @@ use tollkeeper_engine::rules;
 use tollkeeper_engine::time::Now;
 
 use crate::check::request::{ItemView, Requests};
-use crate::{Core, LoadedPolicy};
+use crate::{LoadedPolicy, Service};
 
 use super::mode_gaps::emit_skipped_gaps;
 use super::names::{emit_missing_names, is_for_account, lacks_name};
@@ -21,7 +21,7 @@ use super::names::{emit_missing_names, is_for_account, lacks_name};
 /// Call [`Self::admit`] for each request, [`Self::prepare`] just before pushing that request's
 /// command, and [`Self::finish`] after the last request.
 pub(in crate::check) struct BeforeSubmit<'a> {
-    core: &'a Core,
+    service: &'a Service,
     totals: &'a Totals,
     loaded: &'a LoadedPolicy,
     /// The encoded events that go at the end of the batch.
@@ -33,13 +33,13 @@ pub(in crate::check) struct BeforeSubmit<'a> {
 impl<'a> BeforeSubmit<'a> {
     #[inline(always)]
     pub(in crate::check) fn new(
-        core: &'a Core,
+        service: &'a Service,
         loaded: &'a LoadedPolicy,
         requests: &Requests,
     ) -> Self {
-        let totals = core.state.totals();
+        let totals = service.state.totals();
         totals.prefetch_customers(requests.charges());
-        Self { core, totals, loaded, events: Vec::new(), needs_name: false }
+        Self { service, totals, loaded, events: Vec::new(), needs_name: false }
     }
 
     /// Returns false if `batch` has no capacity for the request and its events. They take up to
@@ -85,7 +85,7 @@ impl<'a> BeforeSubmit<'a> {
     /// entry, so that a crash cannot keep the report and lose the gaps.
     #[cold]
     fn collect_events(&mut self, item: ItemView<'_>, now: Now, batch: &mut CommandBatch) {
-        let Self { core, totals, loaded, needs_name, ref mut events } = *self;
+        let Self { service, totals, loaded, needs_name, ref mut events } = *self;
         let mut encode = |event: TotalsEvent<'_>| match event {
             TotalsEvent::Gap(scope, gap) => totals.encode_gap(scope, gap, events),
             name => name.encode(events),
@@ -100,7 +100,7 @@ impl<'a> BeforeSubmit<'a> {
             emit_missing_names(item, loaded, totals, now, &mut encode);
         }
         if !item.skipped_limits().is_empty() {
-            emit_skipped_gaps(item, loaded, core, now, &mut encode);
+            emit_skipped_gaps(item, loaded, service.deferred_writes(), now, &mut encode);
         }
     }
 

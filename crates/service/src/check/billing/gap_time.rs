@@ -10,7 +10,8 @@
 //! | is not healthy, or responded by fallback | either time |
 //! | is healthy | the node's time |
 //!
-//! Unless both times are in the same window, each window gets a gap.
+//! Unless both times are in the same window, each window gets a gap. If both times are too early,
+//! [`provisional_times`](super::provisional_times) adds the missing gap later.
 
 use tollkeeper_engine::billing::totals::{GapScope, Span, to_epoch_secs};
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
@@ -19,7 +20,7 @@ use crate::check::deferred_writes::is_healthy;
 use crate::{Consensus, Core};
 
 /// Clocks that differ by no more than this do not suggest that a node is applying old entries.
-const ORDINARY_SKEW_MAX: Nanos = Nanos::from_secs(1);
+pub(super) const ORDINARY_SKEW_MAX: Nanos = Nanos::from_secs(1);
 
 /// The time at which a request was served, as far as this node knows.
 #[derive(Clone, Copy)]
@@ -76,6 +77,13 @@ impl GapTime {
         };
         core::iter::once((scope, own)).chain(later)
     }
+}
+
+/// Returns whether anything suggests that the node's time `now` is outdated.
+pub(super) fn may_be_outdated(log: &dyn Consensus, now: Now) -> bool {
+    let (node_time, system) = (now.calendar(), log.system_clock());
+    let skew = (system - node_time).max(node_time - system);
+    skew > ORDINARY_SKEW_MAX || !log.has_caught_up() || !is_healthy(log)
 }
 
 /// Returns the best estimate of the calendar time. Until the node has caught up, its time `now` is

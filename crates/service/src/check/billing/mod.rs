@@ -15,6 +15,7 @@
 //! | [`names`] | attaches customer names to totals |
 //! | [`mode_gaps`] | records a gap when a request passes a limit without a charge |
 //! | [`gap_time`] | dates the gaps of a node that is catching up |
+//! | [`provisional_times`] | dates requests again once the log has confirmed the time |
 //! | [`booked_thresholds`] | queues webhook events for split chains |
 //! | [`member_sync`], [`absence_detector`] | track which nodes may have unreplicated usage |
 //! | [`removal`] | determines the gap that removing a node leaves |
@@ -29,6 +30,8 @@ pub(super) mod mode_gaps;
 
 mod gap_time;
 
+mod provisional_times;
+
 pub(super) mod booked_thresholds;
 
 pub(super) mod member_sync;
@@ -39,4 +42,5 @@ pub(super) mod removal;
 
 pub(super) use before_submit::BeforeSubmit;
 pub(super) use gap_time::{GapTime, estimate_calendar};
+pub(super) use provisional_times::{DatedTotal, ProvisionalTimes};
 pub(super) use totals::after_outcome;

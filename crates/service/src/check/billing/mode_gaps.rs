@@ -10,12 +10,13 @@ use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::time::Now;
 use tollkeeper_policy::{Limit, Scratch};
 
+use crate::LoadedPolicy;
 use crate::check::deferred_writes::DeferredWrites;
 use crate::check::request::{ItemView, Operation};
-use crate::{Core, LoadedPolicy};
 
-use super::gap_time::GapTime;
+use super::gap_time::{GapTime, may_be_outdated};
 use super::names::Namer;
+use super::provisional_times::DatedTotal;
 
 /// Gaps are rounded outwards to this granularity, so that few requests need an event. A request at
 /// second 130 gives a gap from 120 to 179.
@@ -131,7 +132,7 @@ pub(in crate::check) fn record_unbilled_gaps(
 pub(in crate::check) fn emit_skipped_gaps(
     item: ItemView<'_>,
     loaded: &LoadedPolicy,
-    core: &Core,
+    deferred_writes: DeferredWrites<'_>,
     now: Now,
     emit: &mut dyn FnMut(TotalsEvent<'_>),
 ) {
@@ -143,7 +144,7 @@ pub(in crate::check) fn emit_skipped_gaps(
         for (limit, total) in
             handle.skipped_totals(request, item.skipped_limits(), &context, scratch)
         {
-            emit_gaps(core, &namer, 0, limit, total, GapCause::Uncounted, emit);
+            emit_gaps(deferred_writes, &namer, 0, limit, total, GapCause::Uncounted, emit);
         }
     });
 }
@@ -157,13 +158,13 @@ fn record_mode_gap(
     cause: GapCause,
 ) {
     let emit = &mut |event: TotalsEvent<'_>| deferred_writes.enqueue_event(event);
-    emit_gaps(deferred_writes.core, namer, position, limit, scope, cause, emit);
+    emit_gaps(deferred_writes, namer, position, limit, scope, cause, emit);
 }
 
 /// Emits the request's gaps unless they are already recorded, and the customer's name if that is
 /// missing.
 fn emit_gaps(
-    core: &Core,
+    deferred_writes: DeferredWrites<'_>,
     namer: &Namer<'_>,
     position: usize,
     limit: &Limit,
@@ -171,8 +172,16 @@ fn emit_gaps(
     cause: GapCause,
     emit: &mut dyn FnMut(TotalsEvent<'_>),
 ) {
+    let core = deferred_writes.core;
+    let gap_time = GapTime::new(core, namer.now);
+    if core.log().is_some_and(|log| may_be_outdated(log, namer.now)) {
+        let epoch = namer.loaded.policy.numbering().epoch;
+        let total = DatedTotal { epoch, scope, cause: Some(cause) };
+        deferred_writes.record_provisional_time(total, gap_time.latest(), core.uptime());
+    }
+
     let totals = core.state.totals();
-    for (scope, span) in GapTime::new(core, namer.now).place(scope) {
+    for (scope, span) in gap_time.place(scope) {
         let gap = Gap { cause, span: round_outwards(span) };
         if totals.has_gap(scope, gap) {
             continue;

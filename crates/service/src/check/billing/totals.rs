@@ -70,7 +70,7 @@ pub(in crate::check) fn after_outcome(
             if !item.skipped_limits().is_empty() && item.log_position().is_none() =>
         {
             let record = &mut |event: TotalsEvent<'_>| deferred_writes.enqueue_event(event);
-            emit_skipped_gaps(item, loaded, service, service.now(), record);
+            emit_skipped_gaps(item, loaded, deferred_writes, service.now(), record);
         }
         Outcome::Amended(_) => {}
         _ => return,

@@ -14,12 +14,13 @@ use tollkeeper_engine::rules;
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 use tollkeeper_platform::clock::Clock;
 use tollkeeper_platform::metrics::cells::Protocol;
-use tollkeeper_policy::{Handle, Policy, Request, Source};
+use tollkeeper_policy::{Context, Handle, Policy, Request, Scratch, Source};
 
 use crate::check::run_flusher;
 use crate::tests::{Log, moment};
 use crate::{Intent, LoadedPolicy, RawIdempotencyKey, RequestBatch, Service, SharedDecider};
 
+const SEED: Seed = Seed::new([7; 16]);
 const DAY: u32 = 86_400;
 const PLAN: &str = "plan = { on = 'all', per = ['team'], calendar = '9/day', keep = '9day'";
 
@@ -38,6 +39,23 @@ fn after_last_entry(seconds: u32) -> Now {
     Now::new(moment().time.after(elapsed), moment().utc.after(elapsed))
 }
 
+fn compile(limits: &str) -> Policy {
+    let text = &format!("schema = 1\n[api.a]\nclass.all = ['GET *']\n[api.a.limit]\n{limits}");
+    Policy::compile(&[Source { name: "p", text }], &SEED).unwrap()
+}
+
+/// Returns the customer's key on [`PLAN`]. A request has no charge to show it if the limit is off.
+fn plan_key() -> Key {
+    let policy = compile(&format!("{PLAN} }}"));
+    let handle = policy.find_handle("a", Some("all")).unwrap();
+    let request = Request { values: &vec![Some(&b"t"[..]); handle.slots().len()], costs: &[] };
+    let (context, mut charges) = (Context::at(moment().utc), Vec::new());
+    handle
+        .resolve(&request, &context, &mut Scratch::default(), &mut charges, &mut Vec::new())
+        .unwrap();
+    charges[0].key
+}
+
 struct Node {
     service: Arc<Service>,
     log: Arc<Log>,
@@ -47,11 +65,9 @@ struct Node {
 impl Node {
     /// Returns a healthy node whose own time is [`last_entry`].
     fn new(limits: &str, system_second: u32) -> Self {
-        let text = &format!("schema = 1\n[api.a]\nclass.all = ['GET *']\n[api.a.limit]\n{limits}");
-        let seed = Seed::new([7; 16]);
-        let policy = Policy::compile(&[Source { name: "p", text }], &seed).unwrap();
-        let loaded = LoadedPolicy::new(policy, "a test".to_owned(), UtcTime::from_nanos(0));
-        let service = Service::new(1000, 10, [9; 16], &seed, Clock::start(), loaded).unwrap();
+        let loaded =
+            LoadedPolicy::new(compile(limits), "a test".to_owned(), UtcTime::from_nanos(0));
+        let service = Service::new(1000, 10, [9; 16], &SEED, Clock::start(), loaded).unwrap();
         let log = Log::decides_for(&service);
         log.set_system_clock(from_epoch_secs(system_second));
         let batch = RequestBatch::new(&SharedDecider::new(Protocol::Admin, &service));
@@ -86,6 +102,20 @@ impl Node {
         sleep(Duration::from_secs(1)).await;
     }
 
+    /// Serves a check while the cluster's time is `lag` seconds after [`last_entry`], and flushes.
+    async fn serve_outdated(&mut self, lag: u32) {
+        self.log.allow_time_jumps();
+        self.push_check();
+        self.batch.decide().await;
+        self.catch_up(lag).await;
+    }
+
+    /// Flushes into entries that are a little more than `lag` seconds after [`last_entry`].
+    async fn catch_up(&self, lag: u32) {
+        self.log.set_entry_time(after_last_entry(lag).after(self.service.uptime()));
+        self.flush().await;
+    }
+
     /// Replicates the gaps that the node would store at a shutdown, and returns their customers.
     fn replicate_gaps(&self) -> Vec<Key> {
         let mut keys = Vec::new();
@@ -108,6 +138,7 @@ impl Node {
     /// Returns the causes of the gaps that contain each of `seconds`, in the total of that day.
     fn causes_at<const N: usize>(&self, seconds: [u32; N]) -> [Vec<GapCause>; N] {
         let mut keys = self.replicate_gaps();
+        keys.push(plan_key());
         keys.extend(self.batch.charges().iter().map(|charge| charge.key));
         let totals = self.service.state.totals();
         seconds.map(|second| {
@@ -295,4 +326,78 @@ async fn a_removal_without_sync_states_leaves_a_gap_at_the_log_time() {
     node.log.set_entry_time(after_last_entry(DAY));
     assert!(node.service.absence_detector().record_removal_gap(2).await);
     assert_eq!(node.causes_at([last_entry(), removed_at]), [vec![], vec![GapCause::NodeLost]]);
+}
+
+/// Regression: the gap missed the request if the system clock was as outdated as the node's time.
+#[tokio::test(start_paused = true)]
+async fn a_gap_is_dated_again_if_both_clocks_are_behind() {
+    for (lag, system_lag) in [(3600, 3600), (DAY, DAY), (3 * DAY, DAY), (DAY, 9 * DAY)] {
+        let served_at = last_entry() + lag;
+        let mut node = Node::new(&format!("{PLAN}, mode = 'off' }}"), served_at - system_lag);
+        node.log.set_catching_up(true);
+        node.serve_outdated(lag).await;
+        let causes = node.causes_at([served_at, served_at + 600]);
+        assert_eq!(causes, [vec![GapCause::Off], vec![]], "{lag}, {system_lag}");
+    }
+}
+
+/// Regression: the units were billed on the day that both clocks showed, and neither day had a gap.
+#[tokio::test(start_paused = true)]
+async fn fallback_units_leave_gaps_if_both_clocks_show_an_earlier_day() {
+    for (lag, expected) in [(0, &[][..]), (3600, &[]), (DAY, &[GapCause::InDoubt])] {
+        let mut node = Node::new(&format!("{PLAN} }}"), last_entry());
+        node.log.set_catching_up(true);
+        node.log.set_partitioned(true);
+        node.serve_outdated(lag).await;
+        assert_eq!(node.causes_at([last_entry() + 1, last_entry() + lag]), [expected; 2], "{lag}");
+    }
+}
+
+/// Regression: the gap of an unknown outcome ended on the day that both clocks showed.
+#[tokio::test(start_paused = true)]
+async fn an_unknown_outcome_is_dated_again_if_both_clocks_are_behind() {
+    let mut node = Node::new(&format!("{PLAN} }}"), last_entry());
+    node.log.allow_time_jumps();
+    node.log.set_catching_up(true);
+    node.allow_in_flight().await;
+    node.log.lose_replies();
+    node.log.resume();
+    node.catch_up(DAY).await;
+    assert!(node.causes_at([last_entry() + DAY])[0].contains(&GapCause::InDoubt));
+}
+
+/// Regression: a node looks healthy while it applies the last entries that it missed, and so took
+/// its correct system clock for a wrong one.
+#[tokio::test(start_paused = true)]
+async fn a_healthy_node_that_applies_old_entries_leaves_a_gap_on_the_current_day() {
+    let served_at = day_of(last_entry()).ends_at + 600;
+    let mut node = Node::new(&format!("{PLAN}, mode = 'off' }}"), served_at);
+    // An earlier request has left a gap at the outdated time, so this one needs no event there.
+    node.push_check();
+    node.batch.decide().await;
+    node.replicate_gaps();
+    node.serve_outdated(served_at - last_entry()).await;
+    assert_eq!(node.causes_at([served_at]), [[GapCause::Off]]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_healthy_node_that_applies_old_entries_dates_a_skipped_limit_again() {
+    let served_at = last_entry() + DAY;
+    let tokens = "tokens = { on = 'all', per = ['team'], fixed = '9/day', charge = 'reported' }";
+    let mut node =
+        Node::new(&format!("{PLAN}, charge = {{ status = '200' }} }}\n{tokens}"), served_at);
+    node.log.allow_time_jumps();
+    node.push(|batch, handle, request| _ = batch.report(handle, request, None));
+    node.batch.decide().await;
+    node.catch_up(DAY).await;
+    assert_eq!(node.causes_at([served_at]), [[GapCause::Uncounted]]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_confirmed_time_adds_no_gap_for_a_wrong_system_clock() {
+    let wrong = last_entry() + DAY;
+    let mut node = Node::new(&format!("{PLAN}, mode = 'off' }}"), wrong);
+    node.serve_outdated(0).await;
+    assert_eq!(node.causes_at([last_entry(), wrong]), [vec![GapCause::Off], vec![]]);
+    assert!(!node.service.deferred_writes().has_provisional_times());
 }
