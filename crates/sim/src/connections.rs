@@ -129,8 +129,7 @@ impl Connection {
             let clock = &mut up.host.service().clock().decision_clock();
             up.in_runtime(|_| {
                 pipeline.finish(decider, clock, sent.len(), |decider, view, clock| {
-                    (0..sent.len())
-                        .for_each(|index| decider.decide(&mut requests, index, view, clock));
+                    decider.decide(&mut requests, 0..sent.len(), view, clock);
                 });
             });
             self.recent_denials.record(&requests);
