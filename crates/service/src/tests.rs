@@ -155,7 +155,10 @@ impl Log {
             batch =
                 CommandBatch::for_store(Command::Effects { bytes: record.len() as u32 }, record);
         }
-        let result = if [service.policy.load().policy.log_version(), ANY_POLICY].contains(&policy) {
+        let result = if policy == ANY_POLICY && batch.commands.is_empty() {
+            // A leader accepts that version only for Redis requests.
+            Err(SubmitError::UnsupportedByMember)
+        } else if [service.policy.load().policy.log_version(), ANY_POLICY].contains(&policy) {
             let (mut outcomes, now) = (Outcomes::default(), service.clock.sweep_time(0));
             let details = &mut CommandDetails::default();
             service.state.apply_batch(&batch, now, &[], Some(&mut outcomes), details);

@@ -13,7 +13,7 @@
 
 use std::collections::BTreeMap;
 
-use tollkeeper_engine::batch::{ANY_POLICY, CommandBatch};
+use tollkeeper_engine::batch::CommandBatch;
 use tollkeeper_engine::billing::totals::{
     Gap, GapCause, GapScope, Span, TotalsEvent, to_epoch_secs,
 };
@@ -134,8 +134,10 @@ impl DeferredWrites<'_> {
     /// Commits an entry, and queues gaps for the requests that its time shows to be dated too early.
     /// Returns whether the entry was applied.
     pub(in crate::check) async fn confirm_time(self, log: &dyn Consensus) -> bool {
+        // The leader would refuse an empty batch with `ANY_POLICY`.
+        let version = self.core.loaded().policy.log_version();
         let submitted_uptime = self.core.uptime();
-        let reply = log.submit(&CommandBatch::default(), ANY_POLICY, None, None);
+        let reply = log.submit(&CommandBatch::default(), version, None, None);
         let Ok(Ok(applied)) = reply.await else { return false };
         // The leader assigned the entry's time between these two uptimes.
         let started_between = [self.core.uptime(), submitted_uptime]
