@@ -110,7 +110,9 @@ impl MemberSync<'_> {
     }
 
     fn is_flushed(self) -> bool {
-        self.deferred_writes.totals_at_risk().is_empty()
+        // Provisional times turn into events, so test them first.
+        !self.deferred_writes.has_provisional_times()
+            && self.deferred_writes.totals_at_risk().is_empty()
             && !self.deferred_writes.local.lock().has_events()
     }
 
