@@ -6,10 +6,11 @@
 
 use alloc::vec::Vec;
 use core::fmt;
+use core::hint::cold_path;
 
 use crate::error::{DecodeError, EncodeError};
 use crate::header::{CALL_FIELD, Envelope, FLAGS_FIELD, Flags, OP_FIELD, Op};
-use crate::limits::{HEADER_BYTES, ITEM_HEADER_BYTES, NAME_BYTES_MAX};
+use crate::limits::{HEADER_BYTES, ITEM_HEADER_BYTES, NAME_BYTES_MAX, TERSE_BYTES};
 use crate::status::Code;
 
 /// A bounds-checked cursor over the bytes of a message.
@@ -150,9 +151,9 @@ impl<'a> Reader<'a> {
     }
 
     /// Builds the error for a failed `try_bytes16` at this position.
-    #[cold]
-    #[inline(never)]
+    #[inline(always)]
     fn bytes16_error(self, field: &'static str, max: usize) -> DecodeError {
+        cold_path();
         let mut cursor = self;
         match cursor.u16(field) {
             Err(error) => error,
@@ -243,16 +244,14 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the error for a field that needs `needed` bytes when fewer remain.
-    #[cold]
-    #[inline(never)]
+    #[inline(always)]
     pub fn truncated(self, field: &'static str, needed: usize) -> DecodeError {
         let needed = needed as u64;
         self.out_of_range(Code::BadFrame, field, self.rest.len() as u64, needed, needed)
     }
 
     /// Returns the error for a value at this position that is outside `min..=max`.
-    #[cold]
-    #[inline(never)]
+    #[inline(always)]
     pub fn out_of_range(
         self,
         code: Code,
@@ -261,6 +260,8 @@ impl<'a> Reader<'a> {
         min: u64,
         max: u64,
     ) -> DecodeError {
+        // A call would keep the reader in memory instead of in registers.
+        cold_path();
         DecodeError { code, field, offset: self.offset(), found, min, max }
     }
 
@@ -330,6 +331,12 @@ enum Repr<'a, T> {
 impl<'a, T: Element<'a>> List<'a, T> {
     /// The empty list.
     pub const EMPTY: Self = Self(Repr::Values(&[]));
+
+    /// Returns the `count` elements at `reader`, which the caller has validated.
+    #[inline(always)]
+    pub(crate) fn validated(count: usize, reader: Reader<'a>) -> Self {
+        Self(Repr::Wire { count, reader })
+    }
 
     /// Returns the number of elements.
     #[inline]
@@ -587,6 +594,30 @@ impl<'b> Writer<'b> {
         Self { out, start, error: None }
     }
 
+    /// Like [`Self::begin`], followed by the `body` of a response's summary, with one capacity check.
+    #[inline(always)]
+    pub(crate) fn begin_with(
+        out: &'b mut Vec<u8>,
+        envelope: Envelope,
+        op: Op,
+        flags: Flags,
+        body: [u8; TERSE_BYTES],
+    ) -> Self {
+        let Envelope::Call(call) = envelope else {
+            let mut writer = Self::begin(out, envelope, op, flags);
+            writer.raw(&body);
+            return writer;
+        };
+        let start = out.len();
+        let mut bytes = [0; HEADER_BYTES + TERSE_BYTES];
+        bytes[OP_FIELD].copy_from_slice(&op.0.to_le_bytes());
+        bytes[FLAGS_FIELD].copy_from_slice(&flags.0.to_le_bytes());
+        bytes[CALL_FIELD].copy_from_slice(&call.to_le_bytes());
+        bytes[HEADER_BYTES..].copy_from_slice(&body);
+        out.extend_from_slice(&bytes);
+        Self { out, start, error: None }
+    }
+
     /// Starts writing without a header. End with [`Writer::finish_bare`].
     pub fn bare(out: &'b mut Vec<u8>) -> Self {
         let start = out.len();
@@ -596,7 +627,9 @@ impl<'b> Writer<'b> {
     /// Sets `flags` in the header. The writer must have been created with `begin`.
     #[inline]
     pub(crate) fn add_flags(&mut self, flags: Flags) {
-        flags.set_in(self.out.get_mut(self.start..).unwrap_or_default());
+        if let Some(message) = self.out.get_mut(self.start..) {
+            flags.set_in(message);
+        }
     }
 
     /// Returns the position of the next byte, for [`Self::patch`].
@@ -616,9 +649,7 @@ impl<'b> Writer<'b> {
     /// Overwrites bytes that were written at `position`.
     #[inline(always)]
     pub(crate) fn patch<const N: usize>(&mut self, position: usize, bytes: [u8; N]) {
-        if let Some(to) = self.out.get_mut(position..).and_then(<[u8]>::first_chunk_mut) {
-            *to = bytes;
-        }
+        self.out[position..position + N].copy_from_slice(&bytes);
     }
 
     /// Writes one byte.
@@ -672,8 +703,9 @@ impl<'b> Writer<'b> {
     #[inline]
     pub fn check(&mut self, field: &'static str, found: u64, max: u64) -> bool {
         let fits = found <= max;
-        if !fits && self.error.is_none() {
-            self.error = Some(EncodeError { field, found, max });
+        if !fits {
+            cold_path();
+            self.error.get_or_insert(EncodeError { field, found, max });
         }
         fits
     }
@@ -690,7 +722,7 @@ impl<'b> Writer<'b> {
         self.check("length", length as u64, max as u64);
         match self.error {
             None => {
-                patch_u32(self.out, self.start, length as u32);
+                self.patch(self.start, (length as u32).to_le_bytes());
                 Ok(())
             }
             Some(error) => self.roll_back(error),

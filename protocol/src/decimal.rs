@@ -10,12 +10,22 @@ const ASCII_ZEROS: u64 = u64::from_le_bytes([b'0'; 8]);
 /// Writes the digits of `value`, prefixed with their number as a `u16`.
 #[inline(always)]
 pub(crate) fn write_decimal16(writer: &mut Writer<'_>, value: u64) {
-    let (head, full_groups) = match value {
-        ..GROUP => (value, 0),
-        _ if value < GROUP * GROUP => (value / GROUP, 1),
-        _ => (value / GROUP / GROUP, 2),
-    };
+    if value < GROUP {
+        write_head(writer, value, 0);
+    } else if value < GROUP * GROUP {
+        write_head(writer, value / GROUP, 1);
+        writer.u64(group_digits(value % GROUP) | ASCII_ZEROS);
+    } else {
+        core::hint::cold_path();
+        write_head(writer, value / GROUP / GROUP, 2);
+        writer.u64(group_digits(value / GROUP % GROUP) | ASCII_ZEROS);
+        writer.u64(group_digits(value % GROUP) | ASCII_ZEROS);
+    }
+}
 
+/// Writes the length of a number with `full_groups` after `head`, and `head` without leading zeros.
+#[inline(always)]
+fn write_head(writer: &mut Writer<'_>, head: u64, full_groups: usize) {
     let digits = group_digits(head);
     // The last digit is written even if it is 0.
     let leading_zeros = (digits | 1 << 56).trailing_zeros() as usize / 8;
@@ -24,25 +34,24 @@ pub(crate) fn write_decimal16(writer: &mut Writer<'_>, value: u64) {
     field[..2].copy_from_slice(&((head_bytes + 8 * full_groups) as u16).to_le_bytes());
     field[2..].copy_from_slice(&((digits | ASCII_ZEROS) >> (8 * leading_zeros)).to_le_bytes());
     writer.prefix(field, 2 + head_bytes);
-
-    if full_groups == 2 {
-        writer.u64(group_digits(value / GROUP % GROUP) | ASCII_ZEROS);
-    }
-    if full_groups >= 1 {
-        writer.u64(group_digits(value % GROUP) | ASCII_ZEROS);
-    }
 }
 
+/// The four digits of each number below 10,000, one per byte, with the most significant first.
+static FOUR_DIGITS: [[u8; 4]; 10_000] = {
+    let mut table = [[0; 4]; 10_000];
+    let mut n = 0;
+    while n < table.len() {
+        table[n] = [(n / 1000) as u8, (n / 100 % 10) as u8, (n / 10 % 10) as u8, (n % 10) as u8];
+        n += 1;
+    }
+    table
+};
+
 /// Returns the eight digits of `group`, one per byte, with the most significant in the lowest byte.
-///
-/// Each step splits all lanes of the word in half, and divides by multiplying with a reciprocal.
 #[inline(always)]
 fn group_digits(group: u64) -> u64 {
-    let fours = (group / 10_000) | (group % 10_000) << 32;
-    let hundreds = (fours * 10_486) >> 20 & 0x0000_007F_0000_007F;
-    let twos = (fours - hundreds * 100) << 16 | hundreds;
-    let tens = (twos * 103) >> 10 & 0x000F_000F_000F_000F;
-    (twos - tens * 10) << 8 | tens
+    let four = |n: u32| u64::from(u32::from_le_bytes(FOUR_DIGITS[n as usize]));
+    four(group as u32 / 10_000) | four(group as u32 % 10_000) << 32
 }
 
 #[cfg(test)]

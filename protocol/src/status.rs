@@ -352,6 +352,7 @@ impl ReservationState {
 
 /// The earliest time at which the same request could be allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[repr(u8)]
 pub enum Retry {
     /// There is no need to wait.
     None,
@@ -377,6 +378,9 @@ impl Retry {
     /// Returns the wire fields `retry kind` and `retry`.
     #[inline]
     pub const fn to_wire(self) -> (u8, u64) {
+        if !matches!(self, Self::None) {
+            core::hint::cold_path();
+        }
         match self {
             Self::None => (0, 0),
             Self::After(nanos) => (1, nanos),

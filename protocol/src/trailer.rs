@@ -23,6 +23,7 @@ pub struct Trailer<'a> {
 
 impl<'a> Trailer<'a> {
     /// Returns `true` if the request has [`Flags::TRAILER`] and its op supports a trailer.
+    #[inline]
     pub fn is_in(message: &Message<'_>) -> bool {
         message.flags.contains(Flags::TRAILER)
             && [Op::CHECK, Op::PEEK, Op::RESERVE, Op::REPORT, Op::ADJUST].contains(&message.op)

@@ -133,9 +133,9 @@ pub(super) enum PolicyCommand {
     History(AdminClient),
     /// Apply the previous policy again, or an earlier one from the history
     ///
-    /// Prints what changes, as `apply` does. Does not restore counters that a newer policy has
-    /// reset. Fails if somebody else changes the policy meanwhile. If the running policy is itself
-    /// a rollback, you must name the target.
+    /// Prints what changes, as `apply` does. Counters that a newer policy has reset return without
+    /// the usage since then, unless they have expired. Fails if somebody else changes the policy
+    /// meanwhile. If the running policy is itself a rollback, you must name the target.
     ///
     /// Exits 0 once the policy is in effect, and 2 on an error.
     #[command(after_help = "Examples:

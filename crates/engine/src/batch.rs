@@ -6,16 +6,18 @@
 //! arrive.
 
 use alloc::vec::Vec;
+use core::hint::cold_path;
 use core::mem::take;
 use core::ops::Range;
 
 use super::billing::adjustment::LimitAdjustment;
 use super::charge::Charge;
-use super::decision::{Decision, Reading};
+use super::decision::{Decision, Reading, Verdict, binding_index, readings_at};
 use super::growth_budget::{GrowthBudget, TotalsHeadroom};
 use super::reservation::{Receipt, Step};
 use super::shares::BatchWaits;
 use super::store::CallOutcome;
+use super::table::DecisionClock;
 use super::time::Now;
 
 pub use super::command::{Command, Outcome};
@@ -75,8 +77,6 @@ pub struct CommandDetails {
     pub adjustments: Vec<LimitAdjustment>,
     /// An input: the caller sets the budget before it applies the next command.
     pub growth_budget: GrowthBudget,
-    /// Whether nobody reads the outcomes, so that a decision needs no binding limit.
-    pub(super) is_unread: bool,
     /// The earlier commands of the batch that are waiting for quota share holders.
     pub(super) waits: BatchWaits,
 }
@@ -92,9 +92,12 @@ pub struct Outcomes {
     pub call_outcomes: Vec<CallOutcome>,
     /// The reply from the last record of effects.
     pub reply: Vec<u8>,
+    /// May end with outdated readings, which the next checks overwrite in place.
     readings: Vec<Reading>,
     /// For each command, its range of `readings`.
     reading_ranges: Vec<Range<usize>>,
+    /// The end of the last range.
+    readings_end: usize,
     /// Each receipt with the index of its command, sorted by that index.
     receipts: Vec<(usize, Receipt)>,
     /// Each change with the index of its command.
@@ -104,36 +107,59 @@ pub struct Outcomes {
 impl Outcomes {
     #[inline(always)]
     pub fn push(&mut self, outcome: Outcome, readings: &[Reading]) {
+        let start = self.readings_end;
+        readings_at(&mut self.readings, start, readings.len()).copy_from_slice(readings);
         self.list.push(outcome);
-        let start = self.readings.len();
-        match readings {
-            // A copy of constant size needs no call to `memcpy`.
-            [reading] => self.readings.push(*reading),
-            _ => self.readings.extend_from_slice(readings),
-        }
-        self.reading_ranges.push(start..start + readings.len());
+        self.readings_end += readings.len();
+        self.reading_ranges.push(start..self.readings_end);
+    }
+
+    /// Appends the outcome of a check with no permit or delay, if `check` returns a verdict. `check`
+    /// fills in `count` readings.
+    #[inline(always)]
+    pub(crate) fn try_push_check<F: FnMut() -> Now>(
+        &mut self,
+        count: usize,
+        clock: &DecisionClock<F>,
+        check: impl FnOnce(&mut [Reading]) -> Option<Verdict>,
+    ) -> Option<()> {
+        let start = self.readings_end;
+        let readings = readings_at(&mut self.readings, start, count);
+        let verdict = check(readings)?;
+        let binding = binding_index(verdict, readings);
+        self.readings_end = start + count;
+        self.reading_ranges.push(start..start + count);
+        // Unlike `push`, this builds the outcome in place.
+        let outcome = || Outcome::Decided(Decision::plain(verdict, binding, clock.now()));
+        self.list.extend(core::iter::once_with(outcome));
+        Some(())
     }
 
     /// Appends `outcome`, and moves or copies the rest of the command's results out of `details`.
     #[inline(always)]
     pub fn push_applied(&mut self, outcome: Outcome, details: &mut CommandDetails) {
-        if let Outcome::StoreApplied(_) = outcome {
+        let has_more = matches!(outcome, Outcome::StoreApplied(_))
+            || details.receipt.is_some()
+            || !details.adjustments.is_empty();
+        if has_more {
+            cold_path();
+            self.take_details(matches!(outcome, Outcome::StoreApplied(_)), details);
+        }
+        self.push(outcome, &details.readings);
+    }
+
+    /// Moves the results that few commands have out of `details`, for the next outcome.
+    #[inline(never)]
+    fn take_details(&mut self, has_store_calls: bool, details: &mut CommandDetails) {
+        if has_store_calls {
             self.call_outcomes = take(&mut details.call_outcomes);
             self.reply = take(&mut details.reply);
         }
-
-        // Few commands have a receipt or adjustments. Testing first saves the others a move.
-        if details.receipt.is_some()
-            && let Some(receipt) = details.receipt.take()
-        {
-            self.receipts.push((self.list.len(), receipt));
+        let index = self.list.len();
+        if let Some(receipt) = details.receipt.take() {
+            self.receipts.push((index, receipt));
         }
-        if !details.adjustments.is_empty() {
-            let index = self.list.len();
-            self.adjustments.extend(details.adjustments.drain(..).map(|change| (index, change)));
-        }
-
-        self.push(outcome, &details.readings);
+        self.adjustments.extend(details.adjustments.drain(..).map(|change| (index, change)));
     }
 
     /// Returns the decision and readings of command `index`, so that the caller can change how they
@@ -150,7 +176,8 @@ impl Outcomes {
     pub(super) fn reserve(&mut self, batch: &CommandBatch) {
         self.list.reserve(batch.commands.len());
         self.reading_ranges.reserve(batch.commands.len());
-        self.readings.reserve(batch.charges.len());
+        let start = self.readings_end;
+        readings_at(&mut self.readings, start, batch.charges.len());
     }
 
     #[inline]
@@ -181,10 +208,12 @@ impl Outcomes {
             self.adjustments.push((commands_before + index, change));
         }
 
-        let readings_before = self.readings.len();
+        let readings_before = self.readings_end;
+        self.readings.truncate(readings_before);
         self.now = other.now;
         self.list.extend(other.list);
         self.readings.extend(other.readings);
+        self.readings_end += other.readings_end;
         let shift =
             |range: Range<usize>| readings_before + range.start..readings_before + range.end;
         self.reading_ranges.extend(other.reading_ranges.into_iter().map(shift));
@@ -193,8 +222,8 @@ impl Outcomes {
     #[inline]
     pub fn clear(&mut self) {
         self.list.clear();
-        self.readings.clear();
         self.reading_ranges.clear();
+        self.readings_end = 0;
         self.receipts.clear();
         self.adjustments.clear();
     }
@@ -284,6 +313,7 @@ impl AppliedBatch {
         let outcomes = Outcomes {
             now: all.now,
             list: all.list[checks].to_vec(),
+            readings_end: readings.len(),
             readings: all.readings[readings].to_vec(),
             reading_ranges: ranges
                 .iter()

@@ -1,6 +1,8 @@
 //! The result of a check: a [`Decision`] with one [`Reading`] per charge, or a [`Refusal`].
 
+use alloc::vec::Vec;
 use core::fmt;
+use core::hint::cold_path;
 
 use super::charge::{Charge, Effect, LimitId};
 use super::delay::MaxDelay;
@@ -78,10 +80,32 @@ pub struct Reading {
     pub max_delay: MaxDelay,
 }
 
+/// Returns `count` readings from `start` on for a check to overwrite, and lengthens `buffer` if
+/// necessary. Building a reading elsewhere and appending it would copy it twice.
+#[inline(always)]
+pub(crate) fn readings_at(buffer: &mut Vec<Reading>, start: usize, count: usize) -> &mut [Reading] {
+    if buffer.len() < start + count {
+        cold_path();
+        buffer.resize(start + count, Reading::PLACEHOLDER);
+    }
+    &mut buffer[start..start + count]
+}
+
 impl Reading {
+    const PLACEHOLDER: Self = Self {
+        quota: Charge::PLACEHOLDER.quota,
+        fill: Fill::Stateless,
+        cost: 0,
+        fits: true,
+        is_drained: false,
+        effect: Charge::PLACEHOLDER.effect,
+        max_delay: MaxDelay::NONE,
+    };
+
+    /// Returns the numbers that a response reports, as `convert` makes them.
     #[inline(always)]
-    pub fn numbers(&self) -> Numbers {
-        self.quota.numbers(&self.fill)
+    pub fn with_numbers<R>(&self, convert: impl Fn(Numbers) -> R) -> R {
+        self.quota.with_numbers(&self.fill, convert)
     }
 
     /// Returns the limit that response headers show.
@@ -124,9 +148,13 @@ impl Reading {
     /// general division.
     #[inline(always)]
     pub fn is_over_half(&self) -> bool {
-        match (&self.quota, self.fill) {
-            (Quota::Bucket(bucket), Fill::Bucket { backlog }) => bucket.is_over_half(backlog),
-            (quota, fill) => fill.used().is_some_and(|used| used > quota.limit() / 2),
+        match (&self.quota, &self.fill) {
+            (Quota::Bucket(bucket), Fill::Bucket { backlog }) => bucket.is_over_half(*backlog),
+            (Quota::Calendar(calendar), Fill::Window { used, .. }) => *used > calendar.units() / 2,
+            (quota, fill) => {
+                cold_path();
+                fill.used().is_some_and(|used| used > quota.limit() / 2)
+            }
         }
     }
 
@@ -156,8 +184,11 @@ impl Reading {
 
     #[inline(always)]
     pub fn retry(&self) -> Retry {
+        if self.fits && !self.is_drained {
+            return Retry::Now;
+        }
+        cold_path();
         match (&self.quota, self.fill) {
-            _ if self.fits && !self.is_drained => Retry::Now,
             // A fast path with the same result as `retry_slow`. During an attack, most checks end
             // here.
             (Quota::Bucket(bucket), Fill::Bucket { backlog }) if self.cost <= bucket.burst() => {
@@ -216,6 +247,7 @@ impl Reading {
         self.quota.refilled_after(self.fill)
     }
 
+    #[inline(always)]
     pub(super) fn severity(&self) -> DenialSeverity {
         match self.retry() {
             Retry::Now => DenialSeverity::Passes,
@@ -265,6 +297,7 @@ pub fn binding_index(verdict: Verdict, readings: &[Reading]) -> Option<usize> {
     }
 }
 
+#[inline(never)]
 fn first_most_severe(readings: &[Reading]) -> Option<usize> {
     let mut most_severe: Option<(usize, DenialSeverity)> = None;
     for (index, reading) in readings.iter().enumerate() {
@@ -280,20 +313,33 @@ fn first_most_severe(readings: &[Reading]) -> Option<usize> {
     most_severe.map(|(index, _)| index)
 }
 
-#[inline(never)]
+#[inline(always)]
 fn first_with_min_remaining(readings: &[Reading]) -> Option<usize> {
-    let mut smallest: Option<(usize, FractionLeft)> = None;
-    for (index, reading) in readings.iter().enumerate() {
-        if reading.effect != Effect::Enforce {
-            continue;
-        }
+    // The loop below gives the same result, at twice the cost.
+    if let [first, second] = readings
+        && first.effect == Effect::Enforce
+        && second.effect == Effect::Enforce
+    {
+        let [first, second] =
+            [first.quota.fraction_left(&first.fill), second.quota.fraction_left(&second.fill)];
+        return Some(second.is_less_than(first).into());
+    }
+    first_of_many_with_min_remaining(readings)
+}
 
+#[inline(never)]
+fn first_of_many_with_min_remaining(readings: &[Reading]) -> Option<usize> {
+    let mut enforced =
+        readings.iter().enumerate().filter(|(_, read)| read.effect == Effect::Enforce);
+    let (mut binding, first) = enforced.next()?;
+    let mut smallest = first.quota.fraction_left(&first.fill);
+    for (index, reading) in enforced {
         let left = reading.quota.fraction_left(&reading.fill);
-        if smallest.is_none_or(|(_, min_remaining)| left.is_less_than(min_remaining)) {
-            smallest = Some((index, left));
+        if left.is_less_than(smallest) {
+            (binding, smallest) = (index, left);
         }
     }
-    smallest.map(|(index, _)| index)
+    Some(binding)
 }
 
 /// The reason why a command could not be decided. Unlike a denial, a refusal is an error, and

@@ -28,6 +28,7 @@ impl MaxDelay {
     pub const MAX: Nanos = Nanos::from_secs(600);
 
     /// Rounds `span` down to whole milliseconds, and caps it at [`Self::MAX`].
+    #[inline]
     pub fn new(span: Nanos) -> Self {
         let [low, middle, high, ..] = (span.min(Self::MAX).get() / 1_000_000).to_le_bytes();
         Self([low, middle, high])

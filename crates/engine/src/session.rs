@@ -230,12 +230,20 @@ impl Sessions {
     pub(crate) fn lock_next<'s, 'p>(
         &'s self,
         previous: &'p mut Option<LockedRequest<'s>>,
-        id: RequestId,
+        id: &RequestId,
     ) -> &'p mut LockedRequest<'s> {
         if !previous.as_mut().is_some_and(|request| request.try_advance_to(id)) {
-            *previous = None;
+            core::hint::cold_path();
+            self.relock(previous, *id);
         }
-        previous.get_or_insert_with(|| self.lock(id))
+        previous.as_mut().expect("a request was just locked")
+    }
+
+    #[inline(never)]
+    fn relock<'s>(&'s self, previous: &mut Option<LockedRequest<'s>>, id: RequestId) {
+        // Unlock first, because the next request may need the same lock.
+        *previous = None;
+        *previous = Some(self.lock(id));
     }
 
     pub(crate) fn lock_keys(&self) -> MeteredGuard<'_, IdempotencyKeys> {

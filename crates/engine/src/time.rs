@@ -64,7 +64,8 @@ impl Nanos {
 
     /// Rounds up to whole seconds, so that a client that waits this long does not retry too early.
     pub const fn as_secs_ceil(self) -> u64 {
-        self.0.div_ceil(SECOND)
+        // Cheaper than `div_ceil`, which multiplies twice.
+        if self.0 == 0 { 0 } else { (self.0 - 1) / SECOND + 1 }
     }
 }
 
@@ -93,7 +94,7 @@ impl UtcTime {
     }
 
     pub const fn as_secs_ceil(self) -> u64 {
-        self.0.div_ceil(SECOND)
+        Nanos(self.0).as_secs_ceil()
     }
 }
 

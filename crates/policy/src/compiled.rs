@@ -46,6 +46,8 @@ pub struct Policy {
     pub(super) handles: Vec<Handle>,
     /// Maps [`Handle::table_index`] to an index into `handles`, or to `NO_HANDLE`.
     pub(super) handle_indexes: Vec<u16>,
+    /// Whether any handle [has an account or a tier](Handle::has_account_or_tier).
+    pub(super) has_accounts_or_tiers: bool,
     pub(super) limits: Vec<LimitInfo>,
     pub(super) numbering: LimitNumbering,
     pub(super) tests: Vec<Test>,
@@ -228,8 +230,14 @@ impl Policy {
         self.handles.get(usize::from(index)).filter(|handle| handle.number == number)
     }
 
+    #[inline]
+    pub fn has_accounts_or_tiers(&self) -> bool {
+        self.has_accounts_or_tiers
+    }
+
     /// Rebuilds `handle_indexes`. Call it whenever handles are renumbered.
     pub(super) fn index_handles(&mut self) {
+        self.has_accounts_or_tiers = self.handles.iter().any(Handle::has_account_or_tier);
         let last = self.handles.iter().map(|handle| Handle::table_index(handle.number) + 1).max();
         self.handle_indexes = vec![NO_HANDLE; last.unwrap_or_default()];
         for (index, handle) in self.handles.iter().enumerate() {

@@ -10,6 +10,10 @@ pub(crate) const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "D
 /// Converts a standard method to upper case, and treats `HEAD` as `GET`.
 #[inline(always)]
 pub(crate) fn normalize_method(method: &[u8]) -> &[u8] {
+    if method == b"GET" || method == b"POST" {
+        return method;
+    }
+    core::hint::cold_path();
     let known = if method.iter().any(u8::is_ascii_lowercase) {
         METHODS.iter().find(|known| known.as_bytes().eq_ignore_ascii_case(method))
     } else {
@@ -27,6 +31,7 @@ pub(crate) fn normalize<'a>(target: &'a [u8], scratch: &'a mut Vec<u8>) -> &'a [
     path_if_normalized(target).unwrap_or_else(|| write_normalized(target, scratch))
 }
 
+#[cold]
 fn write_normalized<'a>(target: &[u8], scratch: &'a mut Vec<u8>) -> &'a [u8] {
     scratch.clear();
     let target = strip_host(target);
@@ -64,40 +69,68 @@ fn is_unescaped(byte: u8) -> bool {
     UNESCAPED[usize::from(byte)]
 }
 
-/// Returns the path of `target` if it is already canonical. This is the fast path.
-fn path_if_normalized(target: &[u8]) -> Option<&[u8]> {
-    let [b'/', ..] = target else { return None };
+/// A byte needs a closer look wherever it appears.
+const SPECIAL: u8 = 1;
 
-    let mut at = 1;
-    loop {
-        let start = at;
-        loop {
-            while target.get(at).is_some_and(|byte| is_unescaped(*byte)) {
-                at += 1;
-            }
-            match target.get(at) {
-                None | Some(b'/' | b'?' | b'#') => break,
-                Some(b'%') if is_canonical_escape(target.get(at + 1..at + 3)?) => at += 3,
-                Some(_) => return None,
-            }
-        }
+/// A byte needs a closer look if it starts a segment.
+const SPECIAL_AFTER_SLASH: u8 = 2;
 
-        let is_last = target.get(at) != Some(&b'/');
-        // Of the empty segments, only that of the root path is canonical.
-        if matches!(target.get(start..at)?, b"" | b"." | b"..") && !(at == 1 && is_last) {
-            return None;
+/// For each byte, where it is special, and which kinds of special byte matter after it.
+const BYTE_CLASSES: [(u8, u8); 256] = {
+    let mut classes = [(SPECIAL, SPECIAL); 256];
+    let mut byte = 0;
+    while byte < 256 {
+        if UNESCAPED[byte] {
+            classes[byte].0 = 0;
         }
-        if is_last {
-            return target.get(..at);
-        }
-        at += 1;
+        byte += 1;
     }
+    classes[b'.' as usize].0 = SPECIAL_AFTER_SLASH;
+    classes[b'/' as usize] = (SPECIAL_AFTER_SLASH, SPECIAL | SPECIAL_AFTER_SLASH);
+    classes
+};
+
+/// Returns the path of `target` if it is already canonical. This is the fast path.
+#[inline(always)]
+fn path_if_normalized(target: &[u8]) -> Option<&[u8]> {
+    let [b'/', bytes @ ..] = target else { return None };
+
+    let mut path = target;
+    let mut matters = SPECIAL | SPECIAL_AFTER_SLASH;
+    let mut bytes = bytes.iter();
+    while let Some(byte) = bytes.next() {
+        let (class, matters_next) = BYTE_CLASSES[usize::from(*byte)];
+        if class & matters != 0 {
+            core::hint::cold_path();
+            let (before, rest) = target.split_at(target.len() - bytes.len() - 1);
+            if matches!(byte, b'?' | b'#') {
+                path = before;
+                break;
+            }
+            if !starts_canonically(rest) {
+                return None;
+            }
+        }
+        matters = matters_next;
+    }
+    // Of the empty segments, only that of the root path is canonical.
+    (matters == SPECIAL || path.len() == 1).then_some(path)
 }
 
+/// Returns whether the special byte at the start of `rest` may appear in a canonical path.
 #[inline(never)]
-fn is_canonical_escape(digits: &[u8]) -> bool {
-    decode_hex_byte(digits).is_some_and(|byte| !is_unescaped(byte))
-        && !digits.iter().any(u8::is_ascii_lowercase)
+fn starts_canonically(rest: &[u8]) -> bool {
+    match rest {
+        [b'%', high, low, ..] => {
+            decode_hex_byte(&[*high, *low]).is_some_and(|byte| !is_unescaped(byte))
+                && !high.is_ascii_lowercase()
+                && !low.is_ascii_lowercase()
+        }
+        [b'.', b'.', after @ ..] | [b'.', after @ ..] => {
+            !matches!(after, [] | [b'/' | b'?' | b'#', ..])
+        }
+        _ => false,
+    }
 }
 
 fn decode_hex_byte(digits: &[u8]) -> Option<u8> {

@@ -60,11 +60,7 @@ impl<'a> Check<'a> {
         let cost_count = usize::from(reader.u8("count of costs")?);
         let deadline_nanos = read_deadline(&mut reader, flags)?;
         let id = RequestId::read(&mut reader, flags)?;
-        let costs = if cost_count == 0 {
-            List::EMPTY
-        } else {
-            read_costs(&mut reader, cost_count, "cost")?
-        };
+        let costs = read_costs(&mut reader, cost_count, "cost")?;
         let values = read_values(&mut reader, presence, flags)?;
         reader.finish()?;
 

@@ -22,7 +22,7 @@ pub(super) fn body_reader<'a>(message: &Message<'a>) -> Result<Reader<'a>, Decod
     if Flags(needed).without(allowed) == Flags::default() {
         Ok(Reader::new(message.body, message.offset))
     } else {
-        Err(message.unsupported_flag(allowed))
+        Err({ *message }.unsupported_flag(allowed))
     }
 }
 
@@ -141,6 +141,7 @@ pub(super) fn read_deadline(
     if flags.contains(Flags::DEADLINE) { reader.u64("deadline").map(Some) } else { Ok(None) }
 }
 
+#[inline(always)]
 pub(super) fn read_costs<'a>(
     reader: &mut Reader<'a>,
     count: usize,
@@ -150,14 +151,14 @@ pub(super) fn read_costs<'a>(
         let max = METERS_MAX as u64;
         return Err(reader.out_of_range(Code::BadCost, "count of costs", count as u64, 0, max));
     }
-    let mut cursor = *reader;
+    let begin = *reader;
     for _ in 0..count {
-        read_cost(&mut cursor, field)?;
+        read_cost(reader, field)?;
     }
-    reader.list(count)
+    Ok(List::validated(count, begin))
 }
 
-#[inline]
+#[inline(always)]
 pub(super) fn read_cost(reader: &mut Reader<'_>, field: &'static str) -> Result<u64, DecodeError> {
     let at = *reader;
     let cost = reader.u64(field)?;

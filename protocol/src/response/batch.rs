@@ -77,23 +77,25 @@ impl<'b> BatchResponse<'b> {
     /// response does not fit.
     #[inline]
     pub fn answer(&mut self, request: Op, answer: &Answer<'_>) {
-        self.answer_with(request, answer, |out| answer.encode(request, Envelope::Item, out));
+        self.answer_with(
+            |out| answer.encode(request, Envelope::Item, out),
+            // Space for the summary and the permit was reserved, so this cannot fail.
+            |out| _ = answer.shortest().encode(request, Envelope::Item, out),
+        );
     }
 
     /// Like [`Self::answer`], but `encode` appends the whole response as an [item](Envelope::Item).
-    /// `answer` needs to have only the parts of the shortest form.
+    /// `encode_shortest` appends the shortest form, which always fits.
     #[inline]
     pub fn answer_with(
         &mut self,
-        request: Op,
-        answer: &Answer<'_>,
         encode: impl FnOnce(&mut Vec<u8>) -> Result<(), EncodeError>,
+        encode_shortest: impl FnOnce(&mut Vec<u8>),
     ) {
         let before = self.out.len();
         if encode(self.out).is_err() || !self.has_capacity_for_remaining_items() {
             self.out.truncate(before);
-            // Space for the summary and the permit was reserved, so this cannot fail.
-            let _ = answer.shortest().encode(request, Envelope::Item, self.out);
+            encode_shortest(self.out);
         }
         self.items += 1;
     }

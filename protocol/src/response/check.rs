@@ -97,6 +97,7 @@ impl Terse {
     }
 
     /// Appends a response that consists of this summary alone. `request` is the op being answered.
+    #[inline(always)]
     pub fn encode(&self, request: Op, envelope: Envelope, out: &mut Vec<u8>) {
         // A summary has a fixed size, so it exceeds no maximum.
         let _ = AnswerWriter::begin(self, request, envelope, out).finish();
@@ -348,8 +349,8 @@ impl<'b> AnswerWriter<'b> {
     /// Starts a response at the end of `out`. `request` is the op being answered.
     #[inline(always)]
     pub fn begin(terse: &Terse, request: Op, envelope: Envelope, out: &'b mut Vec<u8>) -> Self {
-        let mut writer = Writer::begin(out, envelope, request.answer(), terse.to_flags());
-        writer.raw(&terse.to_bytes());
+        let writer =
+            Writer::begin_with(out, envelope, request.answer(), terse.to_flags(), terse.to_bytes());
         Self { writer, flags: Flags::default(), pending_field: 0, limit_count: 0, presence: 0 }
     }
 
@@ -413,11 +414,11 @@ impl<'b> AnswerWriter<'b> {
     pub fn end_rendered(&mut self, content_type: &str, body: Option<&[u8]>) {
         let writer = &mut self.writer;
         writer.patch(self.pending_field, self.presence.to_le_bytes());
-        if content_type.is_empty() {
-            writer.u16(0);
-        } else {
-            writer.bytes16("content type", content_type.as_bytes(), HEADER_VALUE_BYTES_MAX);
+        if content_type.is_empty() && body.is_none() {
+            // The empty content type and `NO_BODY`, with one capacity check.
+            return writer.raw(&(u64::from(NO_BODY) << 16).to_le_bytes()[..6]);
         }
+        writer.bytes16("content type", content_type.as_bytes(), HEADER_VALUE_BYTES_MAX);
         match body {
             Some(body) if body.len() <= BODY_BYTES_MAX => {
                 writer.u32(body.len() as u32);

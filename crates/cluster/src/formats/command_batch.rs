@@ -28,7 +28,7 @@ use crate::formats::malformed::malformed;
 use crate::formats::template::{
     TEMPLATE_BYTES, decode_template, encode_template, has_same_template,
 };
-use crate::formats::versions::version_tag;
+use crate::formats::versions::version_tag_by_templates;
 
 /// The number of records (4 bytes), the number of templates (2), and the version tag (2), which
 /// gives the apply version that the batch needs.
@@ -71,9 +71,11 @@ const WITH_IDEMPOTENCY_KEY: u8 = 0x40;
 pub fn encode_batch(batch: &CommandBatch) -> Bytes {
     let mut templates = Templates::default();
     let mut body = Vec::with_capacity(
-        batch.commands.len() * (RECORD_HEADER_BYTES + NUMBERED_ID_BYTES)
+        HEAD_BYTES_RESERVED
+            + batch.commands.len() * (RECORD_HEADER_BYTES + NUMBERED_ID_BYTES)
             + batch.charges.len() * CHARGE_BYTES,
     );
+    body.resize(HEAD_BYTES_RESERVED, 0);
     let mut records = 0_u32;
     let mut run: Option<Run<'_>> = None;
     for (command, Operands { charges, step, payload }) in batch.iter_ref() {
@@ -104,18 +106,26 @@ pub fn encode_batch(batch: &CommandBatch) -> Bytes {
         }
     }
 
-    let mut out =
-        Vec::with_capacity(BODY_HEADER_BYTES + templates.0.len() * TEMPLATE_BYTES + body.len());
-    out.write_u32(records);
+    let mut head = Vec::with_capacity(BODY_HEADER_BYTES + templates.0.len() * TEMPLATE_BYTES);
+    head.write_u32(records);
     // The cast cannot matter: a batch with more than 65,535 templates is too large to be proposed.
-    out.write_u16(templates.0.len() as u16);
-    out.write_u16(version_tag(batch).into());
+    head.write_u16(templates.0.len() as u16);
+    head.write_u16(version_tag_by_templates(batch, templates.0.iter().copied()).into());
     for template in templates.0 {
-        encode_template(template, &mut out);
+        encode_template(template, &mut head);
     }
-    out.extend_from_slice(&body);
-    out.into()
+
+    let Some(start) = HEAD_BYTES_RESERVED.checked_sub(head.len()) else {
+        head.extend_from_slice(&body[HEAD_BYTES_RESERVED..]);
+        return head.into();
+    };
+    body[start..HEAD_BYTES_RESERVED].copy_from_slice(&head);
+    Bytes::from(body).slice(start..)
 }
+
+/// The space before the records for the header and the templates, which are known only afterwards.
+/// With more templates, the records are copied.
+const HEAD_BYTES_RESERVED: usize = BODY_HEADER_BYTES + 4 * TEMPLATE_BYTES;
 
 /// The last record, if later checks can fold into it.
 struct Run<'b> {
@@ -315,7 +325,7 @@ pub fn decode_batch(bytes: Bytes, batch: &mut CommandBatch) -> Result<(), Malfor
         }
     }
 
-    if tag != u16::from(version_tag(batch)) {
+    if tag != u16::from(version_tag_by_templates(batch, &templates)) {
         return Err(malformed("the apply version tag", tag));
     }
     if bytes.is_empty() { Ok(()) } else { Err(Malformed::TrailingBytes(bytes.len())) }
@@ -404,7 +414,11 @@ fn decode_charges(
 
         let template = templates.get(usize::from(index));
         let template = template.ok_or_else(|| malformed("the template of a charge", index))?;
-        charges.push(Charge { key, cost, ..*template });
+        // Unlike `push`, this copies the template only once.
+        charges.extend_from_slice(core::slice::from_ref(template));
+        if let Some(charge) = charges.last_mut() {
+            (charge.key, charge.cost) = (key, cost);
+        }
     }
     Ok(())
 }

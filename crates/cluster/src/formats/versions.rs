@@ -244,13 +244,21 @@ pub fn apply_version_for_language(language: u8) -> u8 {
 
 /// Returns the tag for the batch's header, which encodes the apply version that the batch needs.
 pub(crate) fn version_tag(batch: &CommandBatch) -> u8 {
+    version_tag_by_templates(batch, &batch.charges)
+}
+
+/// Like [`version_tag`], but faster. `templates` must have the template of each of the batch's charges.
+pub(super) fn version_tag_by_templates<'c>(
+    batch: &CommandBatch,
+    templates: impl IntoIterator<Item = &'c Charge>,
+) -> u8 {
     // Fast path: most batches have only plain checks, which every version supports.
     let is_plain_check = |command: &Command| {
         matches!(command, Command::Check { id: None | Some(RequestId::Numbered { .. }), .. })
     };
     let is_plain_charge =
         |charge: &Charge| charge.on == ChargeOn::Allow && !charge.quota.has_long_period();
-    if batch.commands.iter().all(is_plain_check) && batch.charges.iter().all(is_plain_charge) {
+    if batch.commands.iter().all(is_plain_check) && templates.into_iter().all(is_plain_charge) {
         return FIRST_VERSION_TAG;
     }
 

@@ -18,7 +18,7 @@
 
 use crate::time::{Nanos, Now, Timestamp};
 
-use super::{Cell, Fill, Generation, NarrowCharge, NextUnit, VALUE_BITS, WINDOW_MIN};
+use super::{Cell, Fill, Generation, NarrowCharge, NextUnit, Numbers, VALUE_BITS, WINDOW_MIN};
 
 /// Ticks per nanosecond in the narrow form. The same for all rates, so that the sweeper can
 /// recognize a full bucket without its quota.
@@ -242,6 +242,23 @@ impl Bucket {
             Ok(free) => free / self.emission,
             Err(_) => (free / u128::from(self.emission)) as u64,
         }
+    }
+
+    /// Returns the numbers of a narrow bucket that is neither full nor in debt, in 64-bit arithmetic.
+    #[inline(always)]
+    pub(super) fn narrow_numbers(&self, backlog: u128) -> Option<Numbers> {
+        if backlog.wrapping_sub(1) >= u128::from(self.narrow_span) {
+            return None;
+        }
+        let backlog = backlog as u64;
+        let free = self.narrow_span - backlog;
+        let nanos = |ticks: u64| Nanos::new((ticks - 1) / NARROW_TICKS + 1);
+        Some(Numbers {
+            limit: self.burst,
+            remaining: free / self.emission,
+            next_unit: NextUnit::After(nanos(self.emission - free % self.emission)),
+            refilled_after: Some(nanos(backlog)),
+        })
     }
 
     /// Adds `cost`, but no further than an empty bucket.

@@ -9,7 +9,7 @@
 
 use crate::time::{Nanos, Now, SECOND, UtcTime};
 
-use super::{Cell, Fill, VALUE_BITS, WindowState};
+use super::{Cell, Fill, NarrowCharge, VALUE_BITS, WindowState};
 
 /// The length of a calendar window. The discriminants appear in files and log entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -145,11 +145,10 @@ impl Calendar {
     #[inline(always)]
     fn window(&self, opened: u64, used: u64, now: Now) -> WindowState {
         let (opens, ends) = self.current_bounds(now);
-        let stays = (1..OPENING_INTERVAL_MIN_SECS).contains(&opens.saturating_sub(opened));
-        let (opened, used, ends) = if stays {
-            (opened, used, self.resets_at(opened, opens, ends, now))
-        } else if opened <= opens {
-            (opens, if opened == opens { used } else { 0 }, ends)
+        let (opened, used, ends) = if opened == opens {
+            (opens, used, ends)
+        } else if opens.saturating_sub(opened) >= OPENING_INTERVAL_MIN_SECS {
+            (opens, 0, ends)
         } else {
             (opened, used, self.resets_at(opened, opens, ends, now))
         };
@@ -179,11 +178,37 @@ impl Calendar {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn window_narrow(&self, value: u64, now: Now) -> WindowState {
         let opened = (value >> COUNT_BITS) * MINUTE_SECS;
         let used = value & ((1 << COUNT_BITS) - 1);
         self.window(opened, used, now)
+    }
+
+    /// The fast path of [`Self::charge_narrow`], for a cost that fits in a counter that is already in
+    /// the current window.
+    #[inline(always)]
+    pub(crate) fn add_narrow(&self, value: u64, cost: u64, now: Now) -> Option<NarrowCharge> {
+        let opened = (value >> COUNT_BITS) * MINUTE_SECS;
+        let used = (value & ((1 << COUNT_BITS) - 1)).checked_add(cost)?;
+        let is_current = opened == u64::from(self.boundaries.opens_at) && !self.has_ended(now);
+        (is_current && used <= self.units && self.units >> COUNT_BITS == 0).then(|| {
+            let ends_after = utc(self.boundaries.ends_at) - now.utc;
+            let fill = Fill::Window { used, opened, ends_after };
+            NarrowCharge { value: value + cost, fill, fits: true }
+        })
+    }
+
+    /// Returns `None` if the result has no narrow form.
+    #[inline(always)]
+    pub(crate) fn charge_narrow(&self, value: u64, cost: u64, now: Now) -> Option<NarrowCharge> {
+        self.window_narrow(value, now).charge(
+            value,
+            cost,
+            self.units(),
+            #[inline(always)]
+            |used, opened| self.narrow(used, opened),
+        )
     }
 
     pub(super) fn fill_wide(&self, cell: Cell, now: Now) -> Fill {

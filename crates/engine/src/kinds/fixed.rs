@@ -80,6 +80,23 @@ impl Fixed {
         self.window_by_clock(ordinal, used, now)
     }
 
+    /// Returns `None` if the result has no narrow form.
+    #[inline(always)]
+    pub(crate) fn charge_narrow(
+        &self,
+        value: u64,
+        cost: u64,
+        now: Now,
+    ) -> Option<super::NarrowCharge> {
+        self.window_narrow(value, now).charge(
+            value,
+            cost,
+            self.units(),
+            #[inline(always)]
+            |used, opened| self.narrow(used, opened),
+        )
+    }
+
     pub(super) fn fill_wide(&self, cell: Cell, now: Now) -> Fill {
         let [opened, used, ..] = cell;
         if matches!(self.align, Align::Clock) {

@@ -199,13 +199,19 @@ impl Quota {
     /// Whether the quota's counters are rings or cells from their first charge on.
     #[inline]
     pub(crate) fn is_wide(&self) -> bool {
-        match self {
-            Self::Bucket(bucket) => !bucket.is_narrow(),
-            Self::Fixed(fixed) => !fixed.is_narrow(),
-            Self::Calendar(calendar) => !calendar.is_narrow(),
-            Self::Sliding(_) => true,
-            _ => false,
+        // Three tests are cheaper than a jump table.
+        if let Self::Bucket(bucket) = self {
+            !bucket.is_narrow()
+        } else if let Self::Calendar(calendar) = self {
+            !calendar.is_narrow()
+        } else {
+            matches!(self, Self::Sliding(_)) || self.is_wide_fixed()
         }
+    }
+
+    #[inline(never)]
+    fn is_wide_fixed(&self) -> bool {
+        matches!(self, Self::Fixed(fixed) if !fixed.is_narrow())
     }
 
     /// Decodes a narrow value. A value of 0 gives the fill of a fresh counter, for every kind.
@@ -297,20 +303,11 @@ impl Quota {
                 let fits = self.fits(fill, cost);
                 Some(NarrowCharge { value, fill, fits })
             }
-            Self::Fixed(fixed) => fixed.window_narrow(value, now).charge(
-                value,
-                cost,
-                fixed.units(),
-                #[inline(always)]
-                |used, opened| fixed.narrow(used, opened),
-            ),
-            Self::Calendar(calendar) => calendar.window_narrow(value, now).charge(
-                value,
-                cost,
-                calendar.units(),
-                #[inline(always)]
-                |used, opened| calendar.narrow(used, opened),
-            ),
+            Self::Fixed(fixed) => fixed.charge_narrow(value, cost, now),
+            Self::Calendar(calendar) => match calendar.add_narrow(value, cost, now) {
+                None => calendar.charge_narrow(value, cost, now),
+                added => added,
+            },
             Self::Level(level) => {
                 let fits = level.fits(value, cost);
                 let more = if fits { cost } else { 0 };

@@ -1,6 +1,8 @@
 //! The numbers that a response reports for a counter: the remaining units, and when more become
 //! available.
 
+use core::hint::cold_path;
+
 use crate::time::Nanos;
 
 use super::quota::Quota;
@@ -43,8 +45,35 @@ impl FractionLeft {
 }
 
 impl Quota {
-    /// Returns all numbers of a counter. A caller that needs only some pays only for those.
+    /// Passes all numbers of a counter to `convert`. Each common kind gets its own copy of `convert`,
+    /// and computes only the numbers that `convert` reads.
     #[inline(always)]
+    pub fn with_numbers<R>(&self, fill: &Fill, convert: impl Fn(Numbers) -> R) -> R {
+        match (self, fill) {
+            (Self::Bucket(bucket), Fill::Bucket { backlog })
+                if let Some(numbers) = bucket.narrow_numbers(*backlog) =>
+            {
+                convert(numbers)
+            }
+            (Self::Calendar(calendar), &Fill::Window { used, ends_after, .. })
+                if used > 0 && calendar.units() != UNLIMITED =>
+            {
+                convert(Numbers {
+                    limit: calendar.units(),
+                    remaining: calendar.units().saturating_sub(used),
+                    next_unit: NextUnit::After(ends_after),
+                    refilled_after: Some(ends_after),
+                })
+            }
+            _ => {
+                cold_path();
+                convert(self.numbers(fill))
+            }
+        }
+    }
+
+    /// Returns all numbers of a counter of any kind.
+    #[inline(never)]
     pub fn numbers(&self, fill: &Fill) -> Numbers {
         if let (Self::Bucket(bucket), Fill::Bucket { backlog }) = (self, fill) {
             let remaining = bucket.remaining(*backlog);
@@ -82,26 +111,10 @@ impl Quota {
 
     #[inline(always)]
     pub(crate) fn fraction_left(&self, fill: &Fill) -> FractionLeft {
-        let (units, used) = match (self, fill) {
-            (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
-                return FractionLeft {
-                    remaining: bucket.remaining(*backlog),
-                    limit: bucket.burst(),
-                };
-            }
-            (Self::Fixed(fixed), Fill::Window { used, .. }) => (fixed.units(), *used),
-            (_, Fill::Stateless | Fill::Blocked { .. }) => (self.limit(), 0),
-            (
-                _,
-                Fill::Window { used, .. }
-                | Fill::Sliding { used, .. }
-                | Fill::Level { used }
-                | Fill::Permits { used, .. },
-            ) => (self.limit(), *used),
-            _ => unreachable!("{MISMATCH}"),
-        };
-        let remaining = if units == UNLIMITED { UNLIMITED } else { units.saturating_sub(used) };
-        FractionLeft { remaining, limit: units }
+        self.with_numbers(fill, |Numbers { remaining, limit, .. }| FractionLeft {
+            remaining,
+            limit,
+        })
     }
 
     /// Returns the exact time until `cost` fits if nothing else is charged, or `None` if time alone

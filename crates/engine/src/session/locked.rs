@@ -6,6 +6,7 @@
 use crate::chain::Payers;
 use crate::charge::Charge;
 use crate::decision::Reading;
+use crate::decision::Verdict;
 use crate::metered::MeteredGuard;
 use crate::sync::{AtomicU64, MutexGuard, Ordering};
 use crate::time::Timestamp;
@@ -89,9 +90,9 @@ impl<'s> LockedRequest<'s> {
 
     /// Switches to the request `id` if it belongs to the locked session. Returns whether it does.
     #[inline(always)]
-    pub(super) fn try_advance_to(&mut self, id: RequestId) -> bool {
+    pub(super) fn try_advance_to(&mut self, id: &RequestId) -> bool {
         if let RequestLock::Numbered { session: locked, sequence: current } = &mut self.lock
-            && let RequestId::Numbered { session, sequence } = id
+            && let RequestId::Numbered { session, sequence } = *id
             && locked.id == session
         {
             *current = sequence;
@@ -127,6 +128,32 @@ impl<'s> LockedRequest<'s> {
         Ok(record.completed_request(sequence))
     }
 
+    /// The fast path of [`Self::find`] and [`Self::mark_completed`], for a numbered request that is
+    /// valid and new. Calls `check`, which issues no permit, and completes the request if it is allowed.
+    /// Returns `None` for any other request, or if `check` does.
+    #[inline(always)]
+    pub(crate) fn try_check_once(
+        &mut self,
+        now: Timestamp,
+        check: impl FnOnce() -> Option<Verdict>,
+    ) -> Option<Verdict> {
+        let RequestLock::Numbered { session, sequence } = &mut self.lock else { return None };
+        let sequence = *sequence;
+        let record = session.record_mut()?;
+        if sequence <= record.highest
+            && (sequence < record.lowest() || record.is_completed(sequence))
+        {
+            return None;
+        }
+        record.used_at = record.used_at.max(now);
+
+        let verdict = check()?;
+        if verdict == Verdict::Allow && !record.try_mark_completed(sequence) {
+            self.mark_completed_slow(None);
+        }
+        Some(verdict)
+    }
+
     /// Looks up the result without changing any state, so a replica may call it outside the log.
     /// Returns `None` for an invalid id too.
     pub fn peek(&self) -> Option<CompletedRequest> {
@@ -151,6 +178,7 @@ impl<'s> LockedRequest<'s> {
         self.mark_completed_slow(permit);
     }
 
+    #[cold]
     fn mark_completed_slow(&mut self, permit: Option<IssuedPermit>) {
         match &mut self.lock {
             RequestLock::Numbered { session, sequence } => {

@@ -83,7 +83,7 @@ impl SessionRecord {
     }
 
     #[inline]
-    fn is_completed(&self, number: u64) -> bool {
+    pub(super) fn is_completed(&self, number: u64) -> bool {
         let (word, bit) = completed_bit(number);
         number <= self.highest && self.completed[word] >> bit & 1 == 1
     }

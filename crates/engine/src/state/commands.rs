@@ -17,7 +17,7 @@ use crate::billing::payment::{Payments, has_payment};
 use crate::billing::totals::to_epoch_secs;
 use crate::billing::totals_store::saturating_signed;
 use crate::billing::{AmendContext, targets_only_balances};
-use crate::charge::{Amend, Charge, ChargeOn};
+use crate::charge::{Amend, Charge};
 use crate::command::{Outcome, replayed_decision};
 use crate::decision::{Decision, Reading, Refusal, Verdict, binding_index};
 use crate::growth_budget::GrowthBudget;
@@ -62,8 +62,9 @@ impl State {
         self.sessions.lock_keys().stats(now)
     }
 
-    /// Decides a check that has a request id. Denials are not stored, so a denied check is decided
-    /// again.
+    /// Decides a check that has a request id, and records what a retry must know: that the check was
+    /// allowed, which links paid, and whether a denied attempt has paid a retroactive cost. Denials
+    /// are not stored, so a denied check is decided again.
     #[inline(never)]
     pub(super) fn check_idempotent<F: FnMut() -> Now>(
         &self,
@@ -84,29 +85,8 @@ impl State {
             }
         }
 
-        if !charges.iter().all(|charge| matches!(charge.on, ChargeOn::Allow)) {
-            return self.check_with_history(charges, request, pinned, clock, details);
-        }
-        let outcome = self.check(charges, pinned, clock, details);
-        if let Outcome::Decided(decision @ Decision { verdict: Verdict::Allow, .. }) = &outcome {
-            mark_allowed(request, decision);
-        }
-        outcome
-    }
-
-    /// Decides a new check whose session may have to remember more than that it was allowed: which
-    /// links paid, and whether a denied attempt has paid a retroactive cost.
-    #[inline(never)]
-    fn check_with_history<F: FnMut() -> Now>(
-        &self,
-        charges: &[Charge],
-        request: &mut LockedRequest<'_>,
-        pinned: &Pinned<'_>,
-        clock: &mut DecisionClock<F>,
-        details: &mut CommandDetails,
-    ) -> Outcome {
         let charges = &denied_retroactive::unpaid_charges(charges, request);
-        let outcome = self.check(charges, pinned, clock, details);
+        let outcome = self.check_without_id(charges, pinned, clock, details);
         let Outcome::Decided(decision) = &outcome else { return outcome };
         if decision.verdict == Verdict::Allow {
             mark_allowed(request, decision);

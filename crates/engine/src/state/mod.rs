@@ -28,6 +28,7 @@ use alloc::borrow::Cow;
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
+use core::hint::cold_path;
 use core::ops::{Deref, DerefMut};
 
 use super::batch::{CommandBatch, CommandDetails, GROWTH_BUDGET_INDEXES, Operands, Outcomes};
@@ -37,9 +38,9 @@ use super::billing::payment::{Statement, has_payment};
 use super::billing::totals::SeriesId;
 use super::billing::totals_store::Totals;
 use super::billing::{Billing, BillingCommand};
-use super::charge::{Charge, LimitId};
+use super::charge::{Charge, ChargeOn, LimitId};
 use super::command::{Command, Outcome};
-use super::decision::{Decision, Refusal, Verdict, binding_index};
+use super::decision::{Decision, Reading, Refusal, Verdict, readings_at};
 use super::growth_budget::GrowthBudget;
 use super::key::{Key, Seed};
 use super::metered::{MemorySize, Metered, lock};
@@ -110,6 +111,10 @@ fn decode_growth_budget(refused: &[(u32, Refusal)]) -> GrowthBudget {
 
 #[inline(always)]
 fn refusal_at(refused: &[(u32, Refusal)], index: usize) -> Option<Refusal> {
+    if refused.is_empty() {
+        return None;
+    }
+    cold_path();
     let found = refused.binary_search_by_key(&index, |(index, _)| *index as usize).ok()?;
     Some(refused[found].1)
 }
@@ -196,27 +201,105 @@ impl State {
         clock: &mut DecisionClock<F>,
         details: &mut CommandDetails,
     ) -> Outcome {
-        match command {
-            Command::Check { id, .. }
-                if !self.share_holders.affects(&command, operands.charges) =>
-            {
-                details.receipt = None;
-                match id {
-                    None => self.check(operands.charges, pinned, clock, details),
-                    Some(id) => {
-                        let request = &mut self.sessions.lock(id);
-                        self.check_idempotent(operands.charges, request, pinned, clock, details)
-                    }
-                }
+        self.apply_next(&command, operands, &mut None, pinned, clock, details)
+    }
+
+    /// Like [`State::apply`], for one of a run of checks. Appends the outcome to `outcomes`, unless
+    /// nobody reads it. Returns whether the outcome is a new decision.
+    ///
+    /// `previous` keeps the lock of the check's session for the next check. Drop it before calling any
+    /// other method.
+    #[expect(clippy::too_many_arguments, reason = "a struct would keep them out of registers")]
+    #[inline(always)]
+    pub fn apply_check<'s, F: FnMut() -> Now>(
+        &'s self,
+        charges: &[Charge],
+        id: Option<&RequestId>,
+        previous: &mut Option<LockedRequest<'s>>,
+        pinned: &Pinned<'_>,
+        clock: &mut DecisionClock<F>,
+        details: &mut CommandDetails,
+        mut outcomes: Option<&mut Outcomes>,
+    ) -> bool {
+        let CommandDetails { readings, growth_budget, .. } = details;
+        let (count, now) = (charges.len(), clock.as_now());
+        let is_decided = match &mut outcomes {
+            Some(outcomes) => outcomes
+                .try_push_check(
+                    count,
+                    clock,
+                    #[inline(always)]
+                    |readings| {
+                        self.try_apply_check(
+                            charges,
+                            id,
+                            previous,
+                            pinned,
+                            now,
+                            growth_budget,
+                            readings,
+                        )
+                    },
+                )
+                .is_some(),
+            None => {
+                let readings = readings_at(readings, 0, count);
+                self.try_apply_check(charges, id, previous, pinned, now, growth_budget, readings)
+                    .is_some()
             }
-            _ => self.apply_next(&command, operands, &mut None, pinned, clock, details),
+        };
+        if is_decided {
+            return true;
+        }
+
+        cold_path();
+        let command = &Command::Check { charges: count as u16, id: id.copied() };
+        let operands = Operands { charges, ..Operands::default() };
+        let outcome = self.apply_next(command, operands, previous, pinned, clock, details);
+        if let Some(outcomes) = outcomes {
+            outcomes.push_applied(outcome, details);
+        }
+        matches!(outcome, Outcome::Decided(_))
+    }
+
+    /// Applies a check that is new, has no quota shares, and need not wait for a counter. `None` means
+    /// that nothing was charged.
+    #[expect(clippy::too_many_arguments, reason = "a struct would keep them out of registers")]
+    #[inline(always)]
+    fn try_apply_check<'s>(
+        &'s self,
+        charges: &[Charge],
+        id: Option<&RequestId>,
+        previous: &mut Option<LockedRequest<'s>>,
+        pinned: &Pinned<'_>,
+        now: &Now,
+        growth_budget: &GrowthBudget,
+        readings: &mut [Reading],
+    ) -> Option<Verdict> {
+        let command = &Command::Check { charges: 0, id: None };
+        if self.share_holders.affects(command, charges) {
+            return None;
+        }
+        match id {
+            None if previous.is_none() => {
+                self.try_check(charges, pinned, now, growth_budget, readings)
+            }
+            // A retry of such a check needs to know only whether the check was allowed.
+            Some(id) if charges.iter().all(|charge| matches!(charge.on, ChargeOn::Allow)) => {
+                self.sessions.lock_next(previous, id).try_check_once(
+                    now.time,
+                    #[inline(always)]
+                    || self.try_check(charges, pinned, now, growth_budget, readings),
+                )
+            }
+            _ => None,
         }
     }
 
     /// Like [`State::apply`], but a check leaves the lock for its request id in `previous`. The
     /// next command reuses that lock if it is a check of the same session that no quota share
     /// affects, and otherwise releases it first.
-    #[inline(always)]
+    #[inline(never)]
     fn apply_next<'s, F: FnMut() -> Now>(
         &'s self,
         command: &Command,
@@ -227,6 +310,7 @@ impl State {
         details: &mut CommandDetails,
     ) -> Outcome {
         if self.share_holders.affects(command, operands.charges) {
+            cold_path();
             *previous = None;
             return self.apply_with_shares(
                 *command,
@@ -252,10 +336,10 @@ impl State {
         details: &mut CommandDetails,
     ) -> Outcome {
         details.receipt = None;
-        match *command {
+        match command {
             Command::Check { id: None, .. } => {
                 *previous = None;
-                self.check(operands.charges, pinned, clock, details)
+                self.check_without_id(operands.charges, pinned, clock, details)
             }
             Command::Check { id: Some(id), .. } => {
                 let request = self.sessions.lock_next(previous, id);
@@ -270,27 +354,7 @@ impl State {
 
     /// Decides and books a check, without deduplication.
     #[inline(always)]
-    fn check<F: FnMut() -> Now>(
-        &self,
-        charges: &[Charge],
-        pinned: &Pinned<'_>,
-        clock: &mut DecisionClock<F>,
-        details: &mut CommandDetails,
-    ) -> Outcome {
-        let CommandDetails { readings, growth_budget, is_unread, .. } = details;
-        if !has_payment(charges)
-            && let Some(verdict) = pinned.try_check(charges, clock.as_now(), readings)
-        {
-            self.billing.record_check(charges, readings, verdict, clock.as_now(), growth_budget);
-            let binding = if *is_unread { None } else { binding_index(verdict, readings) };
-            return Outcome::Decided(Decision::plain(verdict, binding, clock.now()));
-        }
-        self.check_slow(charges, pinned, clock, details)
-    }
-
-    /// Decides and books a check that has payments, or that may have to wait for a lock.
-    #[inline(never)]
-    fn check_slow<F: FnMut() -> Now>(
+    fn check_without_id<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
         pinned: &Pinned<'_>,
@@ -298,17 +362,30 @@ impl State {
         details: &mut CommandDetails,
     ) -> Outcome {
         let CommandDetails { readings, growth_budget, .. } = details;
-        readings.clear();
         let checked = if has_payment(charges) {
+            readings.clear();
             self.billing.check_payments(charges, pinned, clock, readings, growth_budget)
         } else {
-            pinned.check_slow(charges, clock, readings).inspect(
-                |Decision { verdict, now, .. }| {
-                    self.billing.record_check(charges, readings, *verdict, now, growth_budget)
-                },
-            )
+            pinned.check(charges, clock, readings).inspect(|Decision { verdict, now, .. }| {
+                self.billing.record_check(charges, readings, *verdict, now, growth_budget)
+            })
         };
         checked.map_or_else(Outcome::Refused, Outcome::Decided)
+    }
+
+    /// Decides and books a check without waiting for a counter. `None` means that nothing has changed.
+    #[inline(always)]
+    fn try_check(
+        &self,
+        charges: &[Charge],
+        pinned: &Pinned<'_>,
+        now: &Now,
+        growth_budget: &GrowthBudget,
+        readings: &mut [Reading],
+    ) -> Option<Verdict> {
+        let verdict = pinned.try_check(charges, now, readings)?;
+        self.billing.record_check(charges, readings, verdict, now, growth_budget);
+        Some(verdict)
     }
 
     /// Applies a command that is not a check. It is not inlined, to keep the loop over checks
@@ -459,7 +536,6 @@ impl State {
             outcomes.now = now;
             outcomes.reserve(batch);
         }
-        details.is_unread = outcomes.is_none();
         details.waits = BatchWaits::default();
         details.growth_budget = decode_growth_budget(refused);
 
@@ -484,16 +560,28 @@ impl State {
                 }
             }
 
-            let outcome =
-                self.apply_next(command, operands, &mut previous, &pinned, clock, details);
+            if let Command::Check { id, .. } = command {
+                let (charges, outcomes) = (operands.charges, outcomes.as_deref_mut());
+                self.apply_check(
+                    charges,
+                    id.as_ref(),
+                    &mut previous,
+                    &pinned,
+                    clock,
+                    details,
+                    outcomes,
+                );
+            } else {
+                let outcome =
+                    self.apply_next(command, operands, &mut previous, &pinned, clock, details);
+                if let Some(outcomes) = &mut outcomes {
+                    outcomes.push_applied(outcome, details);
+                }
+            }
             // A totals event sets this flag, which applies only to the first command after the
             // events.
             details.growth_budget.is_for_account &= matches!(command, Command::TotalsEvents { .. });
-            if let Some(outcomes) = &mut outcomes {
-                outcomes.push_applied(outcome, details);
-            }
         }
-        details.is_unread = false;
     }
 
     /// Returns the number of counters, Redis keys, balances and reservations that [`State::hash`]

@@ -137,6 +137,7 @@ impl<'a> Home<'a> {
                 return probe_result;
             }
         }
+        core::hint::cold_path();
         self.array.locate_from(self.index + self.near.len(), self.index, id)
     }
 
@@ -157,6 +158,26 @@ impl<'a> Home<'a> {
         // Test for a next array after the probe. If there is none now, there was none during the
         // probe, so the key cannot have been elsewhere.
         self.array.next(guard).is_none().then_some(probe_result)
+    }
+
+    /// Returns the slot of `id`, or `None` if there is none or the shard is being resized.
+    #[inline(always)]
+    pub(super) fn find_unless_growing(self, id: SlotId, guard: &Guard) -> Option<&'a Slot> {
+        for slot in self.near {
+            let meta = slot.meta();
+            if meta.may_match(id) && slot_has_key(slot, id.key) {
+                // As in `locate_unless_growing`, this test must follow the probe.
+                return self.array.next(guard).is_none().then_some(slot);
+            }
+            if meta == Meta::VACANT || meta == Meta::SEALED {
+                return None;
+            }
+        }
+        core::hint::cold_path();
+        match self.array.locate_from(self.index + self.near.len(), self.index, id) {
+            ProbeResult::Found(slot) => self.array.next(guard).is_none().then_some(slot),
+            _ => None,
+        }
     }
 
     #[inline]

@@ -44,12 +44,13 @@
 //! window or sub-window, they fall back to the blocking path, which reads the clock again.
 
 use alloc::vec::Vec;
+use core::hint::cold_path;
 
 use crate::charge::{CHARGES_MAX, Charge, ChargeOn, Effect};
-use crate::decision::{Decision, Reading, Refusal, Verdict, binding_index};
+use crate::decision::{Decision, Reading, Refusal, Verdict, binding_index, readings_at};
 use crate::delay::MaxDelay;
 use crate::kinds::{CounterStorage, Fill, NarrowCharge};
-use crate::quota::{Align, Quota};
+use crate::quota::{Align, Kind, Quota};
 use crate::sync::SpinWait;
 use crate::time::Now;
 
@@ -71,16 +72,6 @@ const CHARGES_TYPICAL: usize = 4;
 /// The maximum number of narrow counters, and of wide counters, in `try_multi`. Real APIs put fewer
 /// limits on one request.
 const COUNTERS_MAX: usize = 8;
-
-const PLACEHOLDER: Reading = Reading {
-    quota: Charge::PLACEHOLDER.quota,
-    fill: Fill::Stateless,
-    cost: 0,
-    fits: true,
-    is_drained: false,
-    effect: Charge::PLACEHOLDER.effect,
-    max_delay: Charge::PLACEHOLDER.on.max_delay(),
-};
 
 enum SwapOutcome {
     Decided(Reading),
@@ -278,7 +269,8 @@ impl Pinned<'_> {
         clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
-        match self.try_check(charges, &clock.now(), readings) {
+        readings.truncate(charges.len());
+        match self.try_check(charges, &clock.now(), readings_at(readings, 0, charges.len())) {
             Some(verdict) => {
                 Ok(Decision::plain(verdict, binding_index(verdict, readings), clock.now()))
             }
@@ -286,7 +278,8 @@ impl Pinned<'_> {
         }
     }
 
-    /// The first half of [`Pinned::check`], which neither waits nor inserts. `None` means that nothing
+    /// The first half of [`Pinned::check`], which neither waits nor inserts, and leaves payments to
+    /// the caller. `None` means that nothing
     /// has changed, that the contents of `readings` are unspecified, and that the caller must use
     /// [`Pinned::check_slow`].
     #[inline(always)]
@@ -294,25 +287,24 @@ impl Pinned<'_> {
         &self,
         charges: &[Charge],
         now: &Now,
-        readings: &mut Vec<Reading>,
+        readings: &mut [Reading],
     ) -> Option<Verdict> {
-        // The readings are written in place. Building one elsewhere would copy it twice.
-        if readings.len() != charges.len() {
-            readings.resize(charges.len(), PLACEHOLDER);
-        }
-        match (charges, &mut readings[..]) {
-            ([charge], [read]) if !matches!(charge.on, ChargeOn::Delay(_)) => {
+        match (charges, readings) {
+            ([charge], [read]) if matches!(charge.on, ChargeOn::Allow | ChargeOn::Always) => {
                 self.try_one(charge, now, read)
             }
             (_, readings) => self.try_multi(charges, now, readings),
         }
     }
 
-    #[inline(never)]
+    #[inline(always)]
     fn try_one(&self, charge: &Charge, now: &Now, read: &mut Reading) -> Option<Verdict> {
         match self.try_one_bucket(charge, *now) {
             Some(reading) => *read = reading,
-            None => *read = self.try_one_other(charge, *now)?,
+            None => {
+                cold_path();
+                *read = self.try_one_other(charge, *now)?;
+            }
         }
         Some(if read.passes() { Verdict::Allow } else { Verdict::Deny })
     }
@@ -607,17 +599,15 @@ impl Pinned<'_> {
         let mut any_absent = false;
 
         for (index, (charge, read)) in charges.iter().zip(readings.iter_mut()).enumerate() {
-            // Each arm gets a copy of `plan_charge` that is specialized for one common case.
-            let presence = match (&charge.quota, charge.on) {
-                (Quota::Bucket(_), ChargeOn::Allow) => {
-                    self.plan_charge(charge, index, now, read, &mut writes, locked)
+            match self.plan_ordinary(charge, now, read) {
+                Some((slot, from, to)) => writes.push(PlannedWrite { slot, from, to, index })?,
+                None => {
+                    cold_path();
+                    let presence =
+                        self.plan_charge(charge, index, now, read, &mut writes, locked)?;
+                    any_absent |= matches!(presence, Presence::Absent);
                 }
-                (Quota::Calendar(_), ChargeOn::Allow) => {
-                    self.plan_charge(charge, index, now, read, &mut writes, locked)
-                }
-                _ => self.plan_any_charge(charge, index, now, read, &mut writes, locked),
-            };
-            any_absent |= matches!(presence?, Presence::Absent);
+            }
             allow &= read.passes();
         }
 
@@ -633,24 +623,69 @@ impl Pinned<'_> {
         self.lock_and_write(charges, writes)
     }
 
-    #[inline(never)]
-    fn plan_any_charge<'g>(
-        &'g self,
+    /// The fast path of `plan_charge`, for an existing narrow bucket or window that is charged if the
+    /// request is allowed. Returns the counter's slot, with the payload before and after the charge.
+    #[inline(always)]
+    fn plan_ordinary(
+        &self,
         charge: &Charge,
-        index: usize,
         now: &Now,
         read: &mut Reading,
-        writes: &mut PlannedWrites<'g>,
-        locked: &mut WideCounters<'g>,
-    ) -> Option<Presence> {
-        self.plan_charge(charge, index, now, read, writes, locked)
+    ) -> Option<(&Slot, Payload, Payload)> {
+        if !matches!(charge.on, ChargeOn::Allow) {
+            return None;
+        }
+
+        match &charge.quota {
+            Quota::Bucket(bucket)
+                if bucket.is_narrow() && (1..=bucket.burst()).contains(&charge.cost) =>
+            {
+                let (slot, from) = self.find_narrow(charge, Kind::Bucket)?;
+                Some((
+                    slot,
+                    from,
+                    record_narrow(
+                        charge,
+                        bucket.charge_narrow(from.value(), charge.cost, *now),
+                        read,
+                    ),
+                ))
+            }
+            Quota::Calendar(calendar) => {
+                let (slot, from) = self.find_narrow(charge, Kind::Calendar)?;
+                Some((
+                    slot,
+                    from,
+                    record_narrow(
+                        charge,
+                        calendar.add_narrow(from.value(), charge.cost, *now)?,
+                        read,
+                    ),
+                ))
+            }
+            Quota::Fixed(fixed) => {
+                cold_path();
+                let (slot, from) = self.find_narrow(charge, Kind::Fixed)?;
+                let charged = fixed.charge_narrow(from.value(), charge.cost, *now)?;
+                Some((slot, from, record_narrow(charge, charged, read)))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the slot and payload of an unlocked narrow counter. `kind` must be the charge's.
+    #[inline(always)]
+    fn find_narrow(&self, charge: &Charge, kind: Kind) -> Option<(&Slot, Payload)> {
+        let (shard, id) = (self.table.shard(charge.key), SlotId::counter(charge.key, kind));
+        let slot = shard.find_unless_growing(id, self.table.layout, &self.guard)?;
+        Some((slot, slot.word().narrow_live()?))
     }
 
     /// Reads the counter of the charge at `index` into `read`.
     ///
     /// A narrow counter is added to `writes`. A wide counter is locked and added to `locked`.
     /// Returns `None` if the check needs the blocking path.
-    #[inline(always)]
+    #[inline(never)]
     fn plan_charge<'g>(
         &'g self,
         charge: &Charge,
@@ -663,6 +698,7 @@ impl Pinned<'_> {
         let is_charged_even_if_denied =
             matches!(charge.on, ChargeOn::Retroactive) && charge.cost > 0;
         let needs_locks = charge.quota.storage() == CounterStorage::Permits
+            || charge.is_payment()
             || charge.on.chain_position().is_some();
         if is_charged_even_if_denied || needs_locks {
             return None;
@@ -682,10 +718,6 @@ impl Pinned<'_> {
                 let NarrowCharge { value, fill, fits } =
                     charge.quota.charge_narrow(from.value(), cost, now)?;
                 if !fits && charge.on.may_charge_over_limit() {
-                    return None;
-                }
-                // A bucket whose quota has changed must be converted under its lock.
-                if self.table.is_stale_word(slot, word, charge) {
                     return None;
                 }
                 read.fill = fill;
@@ -730,8 +762,7 @@ impl Pinned<'_> {
             // `Slot::unlock`.
             let is_locked =
                 write.slot.compare_and_swap(Word::live(write.from), Word::locked(write.from));
-            // Test the quota again, because a conversion may have left the word unchanged. The
-            // quota cannot change while the slot is locked.
+            // Test the quota under the lock, because a conversion may have left the word unchanged.
             if !is_locked || self.table.has_stale_quota(write.slot.meta(), &charges[write.index]) {
                 let locked_count = if is_locked { position + 1 } else { position };
                 return unlock_unchanged(&writes[..locked_count]);
@@ -746,7 +777,8 @@ impl Pinned<'_> {
 
         // The stores become visible one by one, but no thread can read or charge a counter that is
         // still locked, so the check appears atomic.
-        for write in writes {
+        // The known maximum lets the compiler unroll the loop without a remainder.
+        for write in writes.iter().take(COUNTERS_MAX) {
             write.slot.unlock(Word::live(write.to));
         }
         Some(Verdict::Allow)
@@ -765,7 +797,7 @@ impl Pinned<'_> {
     /// Finishes a denied check, resetting the readings to the uncharged fills.
     ///
     /// Returns `None` if the blocking path must decide instead, because a limit also counts denied
-    /// requests or two charges share a counter.
+    /// requests, two charges share a counter, or a bucket's quota has changed.
     #[inline(never)]
     fn deny_multi(
         &self,
@@ -779,11 +811,25 @@ impl Pinned<'_> {
             return None;
         }
 
-        for PlannedWrite { index, from, .. } in writes {
-            readings[*index].fill = charges[*index].quota.fill_narrow(from.value(), now);
+        for &PlannedWrite { slot, index, from, to } in writes {
+            // A bucket whose quota has changed must be converted under its lock.
+            if self.table.is_stale_word(slot, Word::live(from), &charges[index]) {
+                return None;
+            }
+            if to != from {
+                readings[index].fill = charges[index].quota.fill_narrow(from.value(), now);
+            }
         }
         Some(Verdict::Deny)
     }
+}
+
+/// Stores the result of an ordinary charge in `read`, and returns the counter's new payload.
+#[inline(always)]
+fn record_narrow(charge: &Charge, charged: NarrowCharge, read: &mut Reading) -> Payload {
+    let NarrowCharge { value, fill, fits } = charged;
+    *read = Reading { fits, max_delay: MaxDelay::NONE, ..reading(charge, fill) };
+    Payload::narrow(value)
 }
 
 fn has_duplicate_key(charges: &[Charge]) -> bool {

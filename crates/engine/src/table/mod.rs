@@ -206,7 +206,7 @@ impl<F: FnMut() -> Now> DecisionClock<F> {
     }
 
     #[inline]
-    pub(crate) fn as_now(&self) -> &Now {
+    pub fn as_now(&self) -> &Now {
         &self.now
     }
 

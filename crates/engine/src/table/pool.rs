@@ -393,6 +393,7 @@ const fn first_piece<T: Piece>(block: usize) -> u32 {
 }
 
 /// Returns a piece's block and its index within that block.
+#[inline(always)]
 const fn locate<T: Piece>(piece: u32) -> (usize, usize) {
     // Decode this like a floating-point number: the exponent gives the block size, and the next
     // bits select one of the blocks of that size.

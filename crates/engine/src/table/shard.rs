@@ -101,10 +101,7 @@ impl Shard {
         layout: ShardLayout,
         guard: &'g Guard,
     ) -> Option<&'g Slot> {
-        match self.home(id.key, layout, guard).locate_unless_growing(id, guard)? {
-            ProbeResult::Found(slot) => Some(slot),
-            _ => None,
-        }
+        self.home(id.key, layout, guard).find_unless_growing(id, guard)
     }
 
     #[inline(always)]

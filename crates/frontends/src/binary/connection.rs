@@ -248,8 +248,22 @@ impl Connection {
                 // Let the thread's other connections run. After a plain wakeup, the runtime would
                 // poll this task many times before it checks their sockets.
                 ready!(pin!(tokio::task::yield_now()).poll(context));
+            } else if self.needs_only_input() {
+                ready!(self.stream.poll_readable(context))?;
             }
         }
+    }
+
+    /// Returns whether the next step of [`Self::poll_steps`] would be to read.
+    #[inline(always)]
+    fn needs_only_input(&self) -> bool {
+        self.unsent.is_empty()
+            && self.pending_reads.is_empty()
+            && self.auth_delay.is_none()
+            && self.pending_save.is_none()
+            && !self.has_unread_frames
+            && !self.should_close
+            && !self.should_migrate()
     }
 
     /// Tells the client which timeout expired, and starts closing. Fails if the client is not
@@ -323,7 +337,9 @@ impl Connection {
         }
 
         let unread_bytes = self.unread.len();
-        state.input[..unread_bytes].copy_from_slice(&self.unread);
+        if unread_bytes > 0 {
+            state.input[..unread_bytes].copy_from_slice(&self.unread);
+        }
         let mut arrived = unread_bytes;
         if !self.has_unread_frames {
             let headroom = self.buffer_memory.read_max(state.input.len() - unread_bytes);
@@ -355,15 +371,15 @@ impl Connection {
 
         let progress = self.session.handle_bytes(workspace, &mut clock, input, out);
         drop(clock);
-        let ended_at = state.clock.now().time;
+        let ended_at = state.clock.time();
         let nanos = ended_at.since(began_at).get();
         workspace.decider.cells.record_duration(nanos, progress.frames as u64);
 
         self.store_unread(&input[progress.consumed..]);
         self.finish_read(&progress, has_filled_buffer, ended_at);
 
-        self.pending_save = self.session.take_pending_save();
-        if self.pending_save.is_some() {
+        if let Some(save) = self.session.take_pending_save() {
+            self.pending_save = Some(save);
             self.unsent.extend_from_slice(out);
             return Poll::Ready(Ok(()));
         }
@@ -500,15 +516,19 @@ impl Connection {
         overdue > 0
     }
 
+    #[inline(always)]
     fn store_unread(&mut self, rest: &[u8]) {
         if self.unread.capacity() > UNREAD_RETAINED_BYTES_MAX {
             self.unread = Vec::new();
         }
         self.unread.clear();
-        self.unread.extend_from_slice(rest);
+        if !rest.is_empty() {
+            self.unread.extend_from_slice(rest);
+        }
     }
 
     /// Updates the flags and the deadline after a read has been handled.
+    #[inline(always)]
     fn finish_read(
         &mut self,
         progress: &ParseProgress,
@@ -539,6 +559,7 @@ impl Connection {
     }
 
     /// Writes as much of `out` as the socket accepts, and keeps the rest in `unsent`.
+    #[inline(always)]
     fn send(&mut self, out: &[u8]) -> io::Result<()> {
         if out.is_empty() {
             return Ok(());

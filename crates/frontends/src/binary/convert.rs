@@ -183,7 +183,22 @@ pub(super) fn error_code(error: &CheckError) -> Code {
 
 #[inline(always)]
 pub(super) fn numbers(index: u16, reading: &Reading) -> LimitNumbers {
-    let Numbers { limit, remaining, next_unit, refilled_after } = reading.numbers();
+    let [limit, remaining, next_nanos, full_nanos] = reading.with_numbers(
+        #[inline(always)]
+        |Numbers { limit, remaining, next_unit, refilled_after }| {
+            let next = match next_unit {
+                NextUnit::All => 0,
+                NextUnit::After(span) => span.get().min(NO_TIME - 1),
+                NextUnit::Unknown => NO_TIME,
+            };
+            [
+                limit,
+                remaining,
+                next,
+                refilled_after.map_or(NO_TIME, |span| span.get().min(NO_TIME - 1)),
+            ]
+        },
+    );
     LimitNumbers {
         index,
         verdict: if reading.fits { status::Decision::Allow } else { status::Decision::Deny },
@@ -191,12 +206,8 @@ pub(super) fn numbers(index: u16, reading: &Reading) -> LimitNumbers {
         retry: retry(reading.retry()),
         limit,
         remaining,
-        next_nanos: match next_unit {
-            NextUnit::All => 0,
-            NextUnit::After(span) => span.get().min(NO_TIME - 1),
-            NextUnit::Unknown => NO_TIME,
-        },
-        full_nanos: refilled_after.map_or(NO_TIME, |span| span.get().min(NO_TIME - 1)),
+        next_nanos,
+        full_nanos,
     }
 }
 

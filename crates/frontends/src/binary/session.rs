@@ -5,7 +5,7 @@
 //! bytes ── parse ──> ReplyQueue ── the service decides ── reply ──> bytes
 //! ```
 //!
-//! The frames of one read are handled in two passes. The first parses the frames and resolves their
+//! The frames of one read are handled in two passes. The first parses the frames and then resolves their
 //! requests, so that the counters can be prefetched. The second decides the requests and encodes
 //! the replies, in the order of the frames.
 //!
@@ -244,7 +244,9 @@ impl Session {
             let replies_max = IN_FLIGHT_MAX - progress.replies;
             let parsed = self.parse(queue, &mut context, rest, replies_max, LONG_REPLIES_MAX);
             self.reply(queue, &mut context, out);
-            self.pending_save = queue.requests.take_pending_save().or(self.pending_save.take());
+            if let Some(save) = queue.requests.take_pending_save() {
+                self.pending_save = Some(save);
+            }
 
             progress.consumed += parsed.consumed;
             progress.frames += parsed.frames;
@@ -315,6 +317,7 @@ impl Session {
     }
 
     /// Parses frames until `replies_max` replies, or `long_max` possibly long replies, are queued.
+    #[inline(never)]
     fn parse<F: FnMut() -> Now>(
         &mut self,
         queue: &mut ReplyQueue,
@@ -323,36 +326,47 @@ impl Session {
         replies_max: usize,
         long_max: usize,
     ) -> ParseProgress {
-        let mut progress = ParseProgress::default();
+        let (mut rest, mut frames, mut replies, mut has_more) = (input, 0, 0, false);
         self.client.access(&context.view.loaded.principals);
         while self.state != SessionState::Closed {
-            let is_full = progress.replies >= replies_max || queue.long_replies() >= long_max;
+            let is_full = replies >= replies_max || queue.long_replies() >= long_max;
             if is_full || self.auth_delay.is_some() {
-                progress.has_more = true;
+                has_more = true;
                 break;
             }
 
-            match next_frame(&input[progress.consumed..], self.frame_bytes_max()) {
-                Ok(None) => break,
-                Ok(Some((frame, bytes))) => {
-                    progress.consumed += bytes;
-                    progress.frames += 1;
-                    let has_reply = self.parse_frame(queue, context, &frame);
-                    progress.replies += usize::from(has_reply);
+            let Ok(Some((frame, bytes))) = next_frame(rest, self.frame_bytes_max()) else {
+                if !rest.is_empty() {
+                    self.close_if_malformed(queue, input, rest);
                 }
-                Err(error) => {
-                    let error = error.to_decode_error();
-                    let message = error.to_string();
-                    self.report_malformed(input, &message);
-                    self.state = SessionState::Closed;
-                    let reply = ErrorAnswer::from_decode(&error, &message).closing();
-                    queue.push_encoded(|encoded| encode_error(&reply, Envelope::Call(0), encoded));
-                }
-            }
+                break;
+            };
+            rest = &rest[bytes..];
+            frames += 1;
+            replies += usize::from(self.parse_frame(queue, context, frame));
         }
 
-        progress.should_close = self.state == SessionState::Closed;
-        progress
+        context.decider.resolve_checks(&mut queue.requests, context.view.loaded);
+        let should_close = self.state == SessionState::Closed;
+        ParseProgress {
+            consumed: input.len() - rest.len(),
+            frames,
+            replies,
+            has_more,
+            should_close,
+        }
+    }
+
+    /// Closes the session if `rest`, which is the end of `input`, starts with an invalid length.
+    #[cold]
+    fn close_if_malformed(&mut self, queue: &mut ReplyQueue, input: &[u8], rest: &[u8]) {
+        let Err(error) = next_frame(rest, self.frame_bytes_max()) else { return };
+        let error = error.to_decode_error();
+        let message = error.to_string();
+        self.report_malformed(input, &message);
+        self.state = SessionState::Closed;
+        let reply = ErrorAnswer::from_decode(&error, &message).closing();
+        queue.push_encoded(|encoded| encode_error(&reply, Envelope::Call(0), encoded));
     }
 
     #[cold]

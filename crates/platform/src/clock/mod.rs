@@ -241,12 +241,24 @@ impl Clock {
 impl LocalClock {
     #[inline]
     pub fn now(&mut self) -> Now {
+        self.current_base().now(SystemClock::raw())
+    }
+
+    /// Like [`Self::now`], without the cost of computing wall time.
+    #[inline(always)]
+    pub fn time(&mut self) -> Timestamp {
+        self.current_base().now(SystemClock::raw()).time
+    }
+
+    #[inline(always)]
+    fn current_base(&mut self) -> &TimeBase {
         let base_version = self.clock.base_version.load(Ordering::Acquire);
         if base_version != self.base_version {
+            core::hint::cold_path();
             self.base = *lock(&self.clock.base);
             self.base_version = base_version;
         }
-        self.base.now(SystemClock::raw())
+        &self.base
     }
 
     /// Returns a [`DecisionClock`] that reads this clock. Prefer this to a new closure, because the

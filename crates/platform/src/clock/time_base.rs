@@ -42,7 +42,7 @@ impl TimeBase {
 
     /// Returns the time at the raw reading `raw`. A reading earlier than the base is clamped to the
     /// base.
-    #[inline]
+    #[inline(always)]
     pub fn now(&self, raw: u64) -> Now {
         let elapsed = raw.saturating_sub(self.raw);
         let slewed = self.slew_applied(elapsed);

@@ -51,6 +51,7 @@ impl Cell {
         self.0.store(self.0.load(Ordering::Relaxed).wrapping_add(by), Ordering::Relaxed);
     }
 
+    #[inline]
     pub fn count(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -158,9 +159,9 @@ pub struct LimitCells {
 /// One worker's counters.
 pub struct WorkerCells {
     protocol: Protocol,
-    checks: Box<[[SampledCell; OutcomeLabel::ALL.len()]]>,
+    checks: Box<[[SampledCell; OutcomeLabel::ALL.len()]; APIS_MAX]>,
     from_share: Box<[Cell]>,
-    limits: Box<[LimitCells]>,
+    limits: Box<[LimitCells; LIMITS_MAX]>,
     rules: Box<[Cell]>,
     limit_skips: Box<[Cell]>,
     rule_skips: Box<[Cell]>,
@@ -179,6 +180,12 @@ pub struct WorkerCells {
     pub auth_failures: Cell,
 }
 
+/// Allocates an array without building it on the stack. Its known length saves a check a bounds test.
+fn boxed_array<T: Default, const N: usize>() -> Box<[T; N]> {
+    let cells: Box<[T]> = (0..N).map(|_| T::default()).collect();
+    cells.try_into().ok().expect("the slice has N elements")
+}
+
 impl WorkerCells {
     pub fn protocol(&self) -> Protocol {
         self.protocol
@@ -187,9 +194,9 @@ impl WorkerCells {
     fn new(protocol: Protocol) -> Self {
         Self {
             protocol,
-            checks: (0..APIS_MAX).map(|_| Default::default()).collect(),
+            checks: boxed_array(),
             from_share: (0..APIS_MAX).map(|_| Cell::default()).collect(),
-            limits: (0..LIMITS_MAX).map(|_| LimitCells::default()).collect(),
+            limits: boxed_array(),
             rules: (0..RULES_MAX).map(|_| Cell::default()).collect(),
             limit_skips: (0..LIMITS_MAX).map(|_| Cell::default()).collect(),
             rule_skips: (0..RULES_MAX).map(|_| Cell::default()).collect(),

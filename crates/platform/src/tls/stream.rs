@@ -58,6 +58,20 @@ impl Stream {
         }
     }
 
+    /// Returns `Pending` only if a read would, and costs less than that read.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the socket is no longer registered with a runtime.
+    #[inline]
+    pub fn poll_readable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self {
+            Plain(stream) => stream.poll_read_ready(context),
+            // TLS may have buffered input.
+            Encrypted(_) | Unix(_) => Poll::Ready(Ok(())),
+        }
+    }
+
     /// Waits until the socket reports an error, such as a connection reset.
     ///
     /// # Errors

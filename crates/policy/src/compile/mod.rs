@@ -87,6 +87,7 @@ impl Policy {
             seed: *seed,
             handles: Vec::new(),
             handle_indexes: Vec::new(),
+            has_accounts_or_tiers: false,
             numbering: Default::default(),
             limits: Vec::new(),
             tests: Vec::new(),

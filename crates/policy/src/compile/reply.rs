@@ -93,20 +93,7 @@ impl Compiler<'_> {
             BodyType::Text => Template::compile_plain_body,
         };
         let bodies = denial_templates(&text.body, &codes, &mut scope, errors, read);
-        let body_type = text.body_type;
-        let content_type = headers.iter().position(ReplyHeader::is_content_type);
-        let mut reply = ReplyTemplates {
-            headers,
-            sources,
-            texts,
-            bodies,
-            body_type,
-            content_type,
-            layouts: Default::default(),
-            has_warnings: false,
-            shows_request: false,
-        };
-        reply.compile();
+        let reply = ReplyTemplates::new(headers, sources, texts, bodies, text.body_type);
 
         // After an error the reply is incomplete, and these checks would report spurious problems.
         if errors.len() == 0 {

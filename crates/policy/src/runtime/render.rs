@@ -4,14 +4,17 @@
 //! frontend supplies a [`ReplyWriter`] that encodes the reply, or reads a [`RenderedReply`].
 
 use core::fmt::{self, Write};
+use core::hint::cold_path;
 use core::ops::Range;
 use std::borrow::Cow;
 
 use tollkeeper_engine::charge::Effect;
 use tollkeeper_engine::decision::{Decision, Reading, Retry, Verdict, binding_index};
+use tollkeeper_engine::kinds::finite;
 use tollkeeper_engine::time::{Nanos, Now};
 
 use crate::maxima::{TEXT_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::text::field::TimeFormat;
 use crate::text::keywords::{BodyType, Pick, WhenUnavailable};
 
 use super::attributes::identities::Identities;
@@ -154,6 +157,38 @@ impl Handle {
         rendered.headers().filter_map(move |(index, value)| Some((name(index)?, value)))
     }
 
+    /// The fast path of [`Self::render`], for an allow whose headers show only the usual numbers of the
+    /// binding limit. Returns `None`, and writes nothing, for any other reply.
+    #[inline(always)]
+    pub fn try_render_numbers(
+        &self,
+        decision: &Decision,
+        readings: &[Reading],
+        out: &mut impl ReplyWriter,
+    ) -> Option<()> {
+        let headers =
+            self.reply.allow_numbers.as_ref().filter(|_| decision.verdict == Verdict::Allow)?;
+        let binding = readings.get(decision.binding?)?;
+        let (limit, remaining, reset) = binding.with_numbers(
+            #[inline(always)]
+            |numbers| Some((finite(numbers.limit)?, numbers.remaining, numbers.refilled_after?)),
+        )?;
+
+        out.status(STATUS_OK);
+        // In the order of `BindingNumber`.
+        let [seconds, epoch] = [TimeFormat::Seconds, TimeFormat::Epoch];
+        let values = [
+            limit,
+            remaining,
+            seconds.integer(reset, decision.now),
+            epoch.integer(reset, decision.now),
+        ];
+        for &(index, number) in headers {
+            out.integer_header(index, values[number as usize]);
+        }
+        Some(())
+    }
+
     /// Renders the reply for `decision` into `out`.
     ///
     /// `resolved` and `limits` are what [`Handle::resolve`] produced for this request alone.
@@ -250,7 +285,7 @@ struct ReplyValues<'a> {
 
 impl<'a> ReplyValues<'a> {
     /// Writes all headers but the one at index `except`.
-    #[inline(always)]
+    #[inline(never)]
     fn write_headers(&self, except: Option<usize>, out: &mut impl ReplyWriter) {
         let now = self.decision.now;
         let binding = self.binding_reading();
@@ -260,12 +295,19 @@ impl<'a> ReplyValues<'a> {
                 HeaderValue::Integer(shown, field) => {
                     let reading = match shown {
                         ShownLimit::Binding => binding,
-                        _ => self.shown_limit(*shown).map(|(_, reading)| reading),
+                        _ => {
+                            cold_path();
+                            self.shown_limit(*shown).map(|(_, reading)| reading)
+                        }
                     };
                     reading.and_then(|reading| field.integer(reading, now))
                 }
                 HeaderValue::RetryAfter(time_format) => {
                     self.retry_after().map(|after| time_format.integer(after, now))
+                }
+                HeaderValue::Constant(value) => {
+                    out.text_header(*index, |text| text.write_str(value).is_ok());
+                    None
                 }
                 HeaderValue::Text(template) => {
                     out.text_header(*index, |text| self.write_text_header(template, text));
@@ -291,7 +333,7 @@ impl<'a> ReplyValues<'a> {
         template.write_header(self, out)
     }
 
-    #[inline(always)]
+    #[inline(never)]
     fn write_denial(&self, out: &mut impl ReplyWriter) {
         let Handle { reply: templates, rules, unavailable_reply, .. } = self.handle;
         let status = match self.rule {
@@ -400,6 +442,9 @@ impl<'a> ReplyValues<'a> {
 
     /// Selects the template for the rule that matched, or else for the binding limit.
     fn denial_template(&self, denial_templates: &'a DenialTemplates) -> Option<&'a Template> {
+        if denial_templates.templates.is_empty() {
+            return None;
+        }
         let index = match self.rule {
             Some(rule) => *denial_templates.by_rule.get(usize::from(rule))?,
             None => {

@@ -74,11 +74,11 @@ impl TimeFormat {
             .map_or("", |(written, _)| written)
     }
 
-    /// Returns whether the value is a number, which needs no quotes in JSON.
     pub(crate) fn is_integer(self) -> bool {
         matches!(self, Self::Seconds | Self::Millis | Self::Epoch | Self::EpochMillis)
     }
 
+    /// Returns whether the value is a number, which needs no quotes in JSON.
     pub(crate) fn is_number(self) -> bool {
         !matches!(self, Self::Rfc3339 | Self::Go | Self::HttpDate)
     }

@@ -409,7 +409,6 @@ fn submit<F: FnMut() -> Now>(
     let mut deadline = None;
     let mut billing = BeforeSubmit::new(service, loaded, requests);
     let (mut batch, mut readings) = requests.submission.begin_batch();
-    requests.end_deadline_run();
 
     for index in 0..requests.len() {
         if !matches!(requests.item(index).stage(), ItemStage::New) {

@@ -4,6 +4,9 @@
 //! Denials are logged at most once per second for each cause. A sample of checks and reports goes to
 //! `observe/activity/policy_coverage.rs`, which finds the limits and rules that never apply.
 
+use core::hint::cold_path;
+use core::ops::Range;
+
 use tollkeeper_engine::batch;
 use tollkeeper_engine::charge::{Amend, Charge, ChargeOn, Effect, LimitId};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
@@ -22,7 +25,7 @@ use crate::{CheckError, LoadedPolicy};
 
 use super::billing::booked_thresholds::{booked_reading, notify_on_settlement};
 use super::decide::Decider;
-use super::request::{ItemView, Operation, WithRequest, describe_change};
+use super::request::{ItemView, Operation, Requests, WithRequest, describe_change};
 
 /// A charge that caused a denial, or would have outside shadow mode.
 pub(super) struct DeniedCharge<'a> {
@@ -64,19 +67,26 @@ impl Decider {
         true
     }
 
-    /// Records the outcome at index `outcome`. Call this once per request.
-    #[inline(always)]
-    pub(super) fn count(&mut self, item: ItemView<'_>, outcome: usize, loaded: &LoadedPolicy) {
-        match (item.operation(), item.engine_outcome(outcome)) {
-            (
-                Operation::Check { resolved: Some(resolved), intent, .. },
-                batch::Outcome::Decided(decision),
-            ) if intent.charges() => {
-                if let Some(handle) = item.handle(loaded) {
-                    self.count_decision(item, handle, resolved, decision, loaded);
-                }
+    /// Records the outcomes of the finished requests at `indexes`. Call this once per request.
+    #[inline(never)]
+    pub(super) fn count(
+        &mut self,
+        requests: &Requests,
+        indexes: Range<usize>,
+        loaded: &LoadedPolicy,
+    ) {
+        for (item, outcome) in requests.finished(indexes) {
+            if let Operation::Check { resolved: Some(resolved), intent, .. } = item.operation()
+                && let batch::Outcome::Decided(decision) = item.engine_outcome(outcome)
+                && intent.charges()
+                && let Some(handle) = item.handle(loaded)
+            {
+                let readings = item.readings_at(outcome);
+                self.count_decision(item, handle, resolved, decision, readings, loaded);
+            } else {
+                cold_path();
+                self.count_uncommon(item, outcome, loaded);
             }
-            _ => self.count_uncommon(item, outcome, loaded),
         }
     }
 
@@ -87,6 +97,7 @@ impl Decider {
         handle: &Handle,
         resolved: &Resolved,
         decision: &Decision,
+        readings: &[Reading],
         loaded: &LoadedPolicy,
     ) {
         let label = match decision.verdict {
@@ -103,7 +114,7 @@ impl Decider {
         if let Some(rule) = resolved.rule {
             self.count_rule(item, handle, rule, decision, loaded);
         }
-        self.count_charges(item, handle, decision, loaded);
+        self.count_charges(item, handle, decision, readings, loaded);
         if let Some(unusable) = resolved.unusable_attribute {
             self.count_shadow_unusable(item, handle, unusable, decision.now, loaded);
         }
@@ -252,6 +263,7 @@ impl Decider {
     }
 
     /// Records a reading for the top offenders and for webhook thresholds.
+    #[cold]
     #[inline(never)]
     fn record_subject(
         &mut self,
@@ -318,6 +330,7 @@ impl Decider {
         item: ItemView<'_>,
         handle: &Handle,
         decision: &Decision,
+        readings: &[Reading],
         loaded: &LoadedPolicy,
     ) {
         if self.offenders.is_sample_due() {
@@ -325,8 +338,9 @@ impl Decider {
         }
 
         let verdict = decision.verdict;
-        for (position, (charge, reading)) in item.charges().iter().zip(item.readings()).enumerate()
-        {
+        let charges = item.charges();
+        for (position, reading) in readings.iter().enumerate() {
+            let Some(charge) = charges.get(position) else { break };
             if OffenderRecorder::is_notable(reading) || handle.limits().has_notifications() {
                 self.record_subject(item, handle, position, reading, loaded, decision.now);
             }
@@ -335,13 +349,14 @@ impl Decider {
             if let Some(slot) = loaded.outcome_sample.slot(charge.limit, charge.key) {
                 record_sampled_key(slot, reading.fits, reading.effect, verdict, cells);
             }
+            if reading.fits && verdict == Verdict::Allow && !reading.is_on_standby() {
+                cells.allow.add(1);
+                cells.units.add(charge.paid_units(reading));
+                continue;
+            }
+            cold_path();
             match (reading.fits, reading.effect) {
                 (_, Effect::Standby) => continue,
-                (true, _) if verdict == Verdict::Allow => {
-                    cells.allow.add(1);
-                    cells.units.add(charge.paid_units(reading));
-                    continue;
-                }
                 (true, _) => cells.denied_elsewhere.add(1),
                 (false, Effect::Enforce) => cells.deny.add(1),
                 (false, Effect::Shadow) => {
@@ -361,6 +376,7 @@ impl Decider {
 
     /// Records in the history and the log that the charge at `position` denied a check, or would
     /// have outside shadow mode.
+    #[cold]
     #[inline(never)]
     fn log_denial(
         &mut self,
@@ -416,6 +432,7 @@ impl Decider {
         }
     }
 
+    #[cold]
     #[inline(never)]
     fn count_rule(
         &mut self,
@@ -451,7 +468,7 @@ impl Decider {
 }
 
 /// Counts a check for a sampled key, unless the limit is on standby or only another limit denied.
-#[inline(never)]
+#[cold]
 fn record_sampled_key(
     slot: SampleSlot<'_>,
     fits: bool,

@@ -5,27 +5,29 @@
 //! nothing, such as peeks and requests that a rule decides. See `decision_path.rs` for the other
 //! paths.
 
+use core::hint::cold_path;
 use core::ops::Range;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tollkeeper_engine::batch::{self, Command, CommandDetails, Operands, SubmitError};
+use tollkeeper_engine::batch::{self, CommandDetails, SubmitError};
 use tollkeeper_engine::charge::Amend;
 use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::growth_budget::GrowthBudget;
 use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::time::Now;
 use tollkeeper_platform::metrics::cells::{self, Protocol, WorkerCells};
-use tollkeeper_policy::{OperatorChange, Resolved, Scratch, SetCounter, SetCounters};
+use tollkeeper_policy::{OperatorChange, Scratch, SetCounter, SetCounters};
 
 use crate::observe::activity::OffenderRecorder;
 use crate::observe::denial_spans::DenialRecorder;
 use crate::{CheckError, LoadedPolicy, Service, TokenValidity};
 
-use super::billing::after_outcome;
+use super::billing::complete_totals;
 use super::billing::mode_gaps::record_unbilled_gaps;
 use super::billing::names::is_for_account;
+use super::deadline::DeadlineClock;
 use super::local_fallback::Fallback;
 use super::memory_gate::MemoryGate;
 use super::new_keys::decide_new_key_item;
@@ -71,7 +73,14 @@ impl Decider {
         index: usize,
         loaded: &LoadedPolicy,
     ) -> Result<(), CheckError> {
-        requests.resolve(index, loaded, &mut self.scratch, || self.service.now())
+        requests.resolve(index, loaded, &mut self.scratch, &|| self.service.now())
+    }
+
+    /// Resolves all checks that are not yet resolved, which is faster than one by one. An invalid check
+    /// stores its error as its outcome.
+    #[inline(always)]
+    pub fn resolve_checks(&mut self, requests: &mut Requests, loaded: &LoadedPolicy) {
+        requests.resolve_checks(loaded, &mut self.scratch, &|| self.service.now());
     }
 
     /// Returns how long to delay the response to an authentication attempt. Also counts invalid
@@ -97,14 +106,23 @@ impl Decider {
         clock: &mut DecisionClock<F>,
     ) {
         // In a cluster, another thread has applied the requests.
-        if !self.service.is_in_cluster() {
+        let is_standalone = !self.service.is_in_cluster();
+        if is_standalone && requests.charges().len() > 1 {
             view.pinned.prefetch_all(requests.charges(), clock.now());
             self.service.state.totals().prefetch_totals(requests.charges());
         }
-        for index in indexes {
-            while let Err(error) = self.decide_one(requests, index, view, clock)
-                && self.handle_undecided(requests, index, view, error, clock.now())
-            {}
+
+        let Range { start: mut index, end } = indexes;
+        while index < end {
+            if is_standalone && requests.item(index).is_new_check() {
+                self.apply_checks(requests, index..end, view, clock);
+            }
+            let recorded_end = self.record(requests, index..end, view.loaded, clock.as_now());
+            if recorded_end > index {
+                index = recorded_end;
+            } else if !self.decide_one(requests, index, view, clock) {
+                index += 1;
+            }
         }
     }
 
@@ -116,35 +134,81 @@ impl Decider {
         self.denial_spans.end_batch();
     }
 
-    /// Finishes a request, or returns why it has no exact decision.
-    #[inline(always)]
+    /// Applies a run of ordinary checks to this node's state, from the start of `indexes`.
+    /// Consecutive checks of one session share its lock.
+    #[inline(never)]
+    fn apply_checks<F: FnMut() -> Now>(
+        &mut self,
+        requests: &mut Requests,
+        indexes: Range<usize>,
+        view: ServiceView<'_>,
+        clock: &mut DecisionClock<F>,
+    ) {
+        let Self { service, memory_gate, details, .. } = self;
+        let state = &service.state;
+        let mut deadlines = DeadlineClock::default();
+        let mut session = None;
+        details.growth_budget = memory_gate.growth_budget;
+        requests.apply_checks(
+            indexes,
+            #[inline(always)]
+            |item, id, charges, outcomes| {
+                if deadlines.has_expired(item, clock)
+                    || !memory_gate.try_admit(state, charges.len(), view.pinned)
+                {
+                    cold_path();
+                    return None;
+                }
+                Some(state.apply_check(
+                    charges,
+                    id,
+                    &mut session,
+                    view.pinned,
+                    clock,
+                    details,
+                    Some(outcomes),
+                ))
+            },
+        );
+    }
+
+    /// Gives any request an outcome, by fallback if it gets no exact decision. Returns `false` if the
+    /// request has ended without one, or was already finished.
+    #[inline(never)]
     fn decide_one<F: FnMut() -> Now>(
         &mut self,
         requests: &mut Requests,
         index: usize,
         view: ServiceView<'_>,
         clock: &mut DecisionClock<F>,
-    ) -> Result<(), CheckError> {
-        let outcome = match *requests.item(index).stage() {
-            ItemStage::New => self.apply(requests, index, view, clock)?,
-            ItemStage::Applied(outcome) => outcome,
-            ItemStage::Rejected(error) => return Err(error),
-            // This stage remains only if the caller did not wait for the log.
-            ItemStage::Submitted(_) => {
-                return Err(CheckError::Undecided(SubmitError::UnknownOutcome));
+    ) -> bool {
+        loop {
+            let outcome = match *requests.item(index).stage() {
+                ItemStage::New => self
+                    .apply(requests, index, view, clock)
+                    .map(|outcome| requests.record_details(index, outcome, &mut self.details)),
+                ItemStage::Applied(outcome) => Ok(outcome),
+                ItemStage::Rejected(error) => Err(error),
+                // This stage remains only if the caller did not wait for the log.
+                ItemStage::Submitted(_) => Err(CheckError::Undecided(SubmitError::UnknownOutcome)),
+                ItemStage::Counted(_) | ItemStage::FailedOpen(_) | ItemStage::Failed(_) => {
+                    return false;
+                }
+            };
+            let error = match outcome {
+                Ok(outcome) => match requests.outcomes()[outcome] {
+                    batch::Outcome::Refused(refusal) => CheckError::Refused(refusal),
+                    _ => return true,
+                },
+                Err(error) => error,
+            };
+            if !self.handle_undecided(requests, index, view, error, clock.now()) {
+                return false;
             }
-            ItemStage::Counted(_) | ItemStage::FailedOpen(_) | ItemStage::Failed(_) => {
-                return Ok(());
-            }
-        };
-        if let batch::Outcome::Refused(refusal) = requests.outcomes()[outcome] {
-            return Err(CheckError::Refused(refusal));
         }
-        self.record(requests, index, outcome, view.loaded, clock);
-        Ok(())
     }
 
-    /// Applies a new request to this node's state, and returns the index of its outcome.
+    /// Applies a new request to this node's state.
     #[inline(always)]
     fn apply<F: FnMut() -> Now>(
         &mut self,
@@ -152,42 +216,14 @@ impl Decider {
         index: usize,
         view: ServiceView<'_>,
         clock: &mut DecisionClock<F>,
-    ) -> Result<usize, CheckError> {
-        if requests.has_expired(index, clock) {
+    ) -> Result<batch::Outcome, CheckError> {
+        if DeadlineClock::default().has_expired(&requests.item(index), clock) {
             return Err(CheckError::Undecided(SubmitError::DeadlineExceeded));
         }
-        let item = requests.item(index);
-        if self.service.is_in_cluster() && item.changes_state() {
+        if self.service.is_in_cluster() && requests.item(index).changes_state() {
             // The request was to follow a batch that the log did not decide in time.
             return Err(CheckError::Undecided(SubmitError::SlowLog));
         }
-
-        if let Operation::Check { resolved: Some(Resolved { rule: None, .. }), intent, .. } =
-            item.operation()
-            && intent.charges()
-            && !item.has_step()
-        {
-            let operands = Operands { charges: item.charges(), ..Operands::default() };
-            let command =
-                Command::Check { charges: operands.charges.len() as u16, id: intent.id() };
-            let state = &self.service.state;
-            self.memory_gate.admit(state, item, view, clock, &mut self.details.growth_budget)?;
-            let outcome = state.apply(command, operands, view.pinned, clock, &mut self.details);
-            return Ok(requests.record_details(index, outcome, &mut self.details));
-        }
-        let outcome = self.apply_uncommon(requests, index, view, clock)?;
-        Ok(requests.record_details(index, outcome, &mut self.details))
-    }
-
-    /// Applies any request but a check that the policy's limits decide and charge.
-    #[inline(never)]
-    fn apply_uncommon<F: FnMut() -> Now>(
-        &mut self,
-        requests: &mut Requests,
-        index: usize,
-        view: ServiceView<'_>,
-        clock: &mut DecisionClock<F>,
-    ) -> Result<batch::Outcome, CheckError> {
         if requests.item(index).owner(&self.service.state, view) == Owner::OtherApi {
             return Err(CheckError::OtherApi);
         }
@@ -234,35 +270,48 @@ impl Decider {
         }
     }
 
-    /// Finishes a request with the outcome at index `outcome`, and records the outcome for operators
-    /// and for billing.
+    /// Finishes the run of requests with outcomes at the start of `indexes`, and records the outcomes
+    /// for operators and for billing. Returns where the run ends.
     #[inline(always)]
-    fn record<F: FnMut() -> Now>(
+    fn record(
         &mut self,
         requests: &mut Requests,
-        index: usize,
-        outcome: usize,
+        indexes: Range<usize>,
         loaded: &LoadedPolicy,
-        clock: &DecisionClock<F>,
-    ) {
-        let item = requests.item_mut(index);
-        item.finish(outcome);
-        if item.resolved().is_some_and(|resolved| resolved.has_zero_cost) {
-            requests.mark_zero_cost_allowed(loaded, index, outcome);
+        now: &Now,
+    ) -> usize {
+        let (run, has_zero_cost) = requests.finish_applied(indexes);
+        if run.is_empty() {
+            return run.end;
         }
-        if requests.has_fallback_charges(index) {
-            self.service.local_fallback().finish_without_capacity(requests, index, clock.now());
+        if has_zero_cost || requests.has_any_fallback_charges() {
+            cold_path();
+            for index in run.clone() {
+                if let Some(outcome) = requests.item(index).counted_outcome() {
+                    requests.mark_zero_cost_allowed(loaded, index, outcome);
+                }
+                if requests.has_fallback_charges(index) {
+                    self.service.local_fallback().finish_without_capacity(requests, index, *now);
+                }
+            }
         }
 
-        let item = requests.item(index);
-        self.count(item, outcome, loaded);
+        self.count(requests, run.clone(), loaded);
         if self.service.state.totals().is_in_use() {
-            after_outcome(&self.service, &mut self.scratch, item, outcome, loaded);
+            complete_totals(&self.service, &mut self.scratch, requests, run.clone(), loaded);
         }
         // This step comes last, because only the response may depend on it.
-        if loaded.has_overrides() && requests.is_denied(outcome) {
-            requests.add_block_retry_times(loaded, index, outcome, &mut self.scratch);
+        if loaded.has_overrides() {
+            cold_path();
+            for index in run.clone() {
+                if let Some(outcome) = requests.item(index).counted_outcome()
+                    && requests.is_denied(outcome)
+                {
+                    requests.add_block_retry_times(loaded, index, outcome, &mut self.scratch);
+                }
+            }
         }
+        run.end
     }
 
     /// Sets a request's counters to `used`, and queues the change to be saved.

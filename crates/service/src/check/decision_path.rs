@@ -27,6 +27,7 @@ use tollkeeper_engine::time::Now;
 
 use crate::Consensus;
 
+use super::deadline::DeadlineClock;
 use super::denial_shortcut::{ChargedKeys, EarlierReads};
 use super::error::CheckError;
 use super::request::{Attempt, Item, Operation, Requests};
@@ -71,6 +72,7 @@ pub(super) struct PathSelector<'a> {
     log_health: LogHealth,
     /// Set by the first shortcut denial. The following requests will probably read the table too.
     lookahead: Option<Lookahead>,
+    deadlines: DeadlineClock,
     /// Whether the current request must carry a customer name to the log.
     pub(super) needs_name: bool,
     /// Whether this node is leaving or stopping, and so might never learn what the log has billed.
@@ -101,6 +103,7 @@ impl<'a> PathSelector<'a> {
             is_in_contact: None,
             log_health,
             lookahead: None,
+            deadlines: DeadlineClock::default(),
             needs_name: false,
             refuses_billable: false,
         }
@@ -111,12 +114,11 @@ impl<'a> PathSelector<'a> {
     #[inline(always)]
     pub(super) fn select<F: FnMut() -> Now>(
         &mut self,
-        requests: &mut Requests,
+        requests: &Requests,
         index: usize,
         clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<DecisionPath, CheckError> {
-        let is_late = requests.has_expired(index, clock);
         let item = requests.item(index);
         if self.refuses_billable && item.affects_totals(self.state.totals()) {
             return Err(CheckError::Undecided(SubmitError::Stopping));
@@ -128,7 +130,7 @@ impl<'a> PathSelector<'a> {
         let charges = item.charges();
         let command = item.command();
         let has_shares = self.state.has_outstanding_shares_for(charges);
-        if is_late {
+        if self.deadlines.has_expired(&item, clock) {
             return Err(CheckError::Undecided(SubmitError::DeadlineExceeded));
         }
         if charges.len() > CHARGES_MAX {

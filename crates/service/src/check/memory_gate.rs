@@ -4,6 +4,7 @@
 //! unchecked and each worker measures only at intervals. Once memory is tight, every command is
 //! checked, and refused if it does not fit.
 
+use tollkeeper_engine::billing::totals::has_capacity_everywhere;
 use tollkeeper_engine::growth_budget::GrowthBudget;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::table::{DecisionClock, Pinned};
@@ -41,6 +42,22 @@ impl MemoryGate {
             None => return self.measure_and_adjust(state, pinned),
         }
         true
+    }
+
+    /// The fast path of [`Self::admit`]. Returns whether this many charges may be applied with
+    /// [`Self::growth_budget`], whatever the request. `false` leaves the next
+    /// measurement to `admit`.
+    #[inline(always)]
+    pub(super) fn try_admit(&mut self, state: &State, charges: usize, pinned: &Pinned<'_>) -> bool {
+        let totals = state.totals();
+        let is_ample = charges <= self.charges_left
+            && !pinned.table().is_tight()
+            && (!totals.is_in_use()
+                || has_capacity_everywhere(totals.bytes(), &self.growth_budget));
+        if is_ample {
+            self.charges_left -= charges;
+        }
+        is_ample
     }
 
     /// Measures the headroom and schedules the next measurement. Returns whether memory is ample.

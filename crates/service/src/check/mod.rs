@@ -17,6 +17,10 @@
 //! 4. **Respond** (`request/outcome.rs`). The frontend encodes each
 //!    [`ItemOutcome`](crate::ItemOutcome) or [`CheckError`](crate::CheckError) in its protocol.
 //!
+//! Each step handles a *run* of ordinary checks in one loop, and passes any other request to a function
+//! of its own. An ordinary check is one request that the policy's limits decide and charge. Only the
+//! named methods of [`Item`](crate::Item) move a request from one stage to the next.
+//!
 //! If no exact decision arrives in time, the node decides locally (`local_fallback.rs`), and
 //! updates the log afterwards (`reconciliation.rs` and `deferred_writes.rs`).
 //!
@@ -32,6 +36,8 @@ pub(super) mod request;
 pub(super) mod denial_shortcut;
 
 mod decision_path;
+
+mod deadline;
 
 pub(super) mod decide;
 

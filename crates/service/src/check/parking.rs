@@ -76,7 +76,7 @@ impl RequestBatch {
             };
             // Only the keys are needed here. The item is resolved again once its maximum delay is
             // set, and any error is reported then.
-            let _ = self.resolve(index, &loaded, &mut Scratch::default(), || service.now());
+            let _ = self.resolve(index, &loaded, &mut Scratch::default(), &|| service.now());
             let delays = |charge: &&Charge| {
                 charge.effect == Effect::Enforce
                     && handle

@@ -71,9 +71,6 @@ pub use resolve::ServiceView;
 /// A callback that lends the request behind the charge at a given index to a visitor.
 pub(super) type WithRequest<'a> = &'a dyn Fn(usize, &mut dyn FnMut(&Request<'_>));
 
-/// How many consecutive items test their deadlines against one reading of the clock.
-const DEADLINE_RUN_MAX: u8 = 16;
-
 /// Buffers that have grown beyond this size are not reused.
 const REUSED_BYTES_MAX: usize = 256 * 1024;
 
@@ -100,8 +97,6 @@ pub struct Requests {
     /// Charges that went to local fallback counters because the table was full.
     fallback_charges: Vec<FallbackCharges>,
     api_restrictions: ApiRestrictions,
-    /// How many more deadlines may be tested before the clock is read again.
-    deadline_run_left: u8,
 }
 
 /// The state of submitting the items to the log.
@@ -192,7 +187,7 @@ impl Deref for ItemView<'_> {
 
 impl Requests {
     /// Removes all items, and keeps the buffers.
-    #[inline]
+    #[inline(always)]
     pub fn clear(&mut self) {
         self.items.clear();
         self.inputs.clear();
@@ -201,7 +196,6 @@ impl Requests {
         self.outcomes.clear();
         self.submission.applied.clear();
         self.submission.has_share_decisions = false;
-        self.deadline_run_left = 0;
         self.steps.clear();
         self.changes.before.clear();
         self.fallback_charges.clear();
@@ -271,30 +265,6 @@ impl Requests {
         if let Some(part) = self.inputs.parts[self.items[index].parts()].get_mut(part) {
             part.rate = Some(rate);
         }
-    }
-
-    /// Returns whether the item at `index` has missed its deadline, just before it is charged outside
-    /// the log. The process may have been paused since the item arrived, so each short run of items
-    /// reads the clock again.
-    #[inline(always)]
-    pub(super) fn has_expired<F: FnMut() -> Now>(
-        &mut self,
-        index: usize,
-        clock: &mut DecisionClock<F>,
-    ) -> bool {
-        let Some(deadline) = self.items[index].deadline() else { return false };
-        if self.deadline_run_left == 0 {
-            self.deadline_run_left = DEADLINE_RUN_MAX;
-            clock.refresh();
-        }
-        self.deadline_run_left -= 1;
-        clock.now().time >= deadline
-    }
-
-    /// Makes the next call of [`Self::has_expired`] read the clock.
-    #[inline]
-    pub(super) fn end_deadline_run(&mut self) {
-        self.deadline_run_left = 0;
     }
 
     /// Requests that all items get a response well before `deadline`, by fallback if the log is

@@ -166,6 +166,7 @@ impl SavedTotals {
 
 /// Returns true if totals of this size leave every API capacity for any customer. This is a fast
 /// check, and false is inconclusive.
+#[inline]
 pub fn has_capacity_everywhere(bytes: u64, growth_budget: &GrowthBudget) -> bool {
     growth_budget.totals == TotalsHeadroom::Any
         && bytes < growth_budget.percent_of_max(TOTALS_PERCENT) / AMPLE_DIVISOR

@@ -20,7 +20,7 @@ use super::{Totals, TotalsWriter, lock};
 impl Totals {
     /// Returns whether `charge` is a fallback link of a split chain, and has no customer record
     /// yet.
-    #[inline]
+    #[inline(always)]
     pub(super) fn is_new_link(&self, charge: &Charge) -> bool {
         matches!(
             charge.on,

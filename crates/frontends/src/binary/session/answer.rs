@@ -1,13 +1,15 @@
 //! Encodes the response to a check. Each value goes straight into the output buffer.
 
+use core::hint::cold_path;
+
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
 use tollkeeper_engine::time::{Nanos, Now};
 use tollkeeper_policy::{ContentType, ReplyWriter};
 use tollkeeper_protocol::request::Form;
 use tollkeeper_protocol::reservation::Receipt;
-use tollkeeper_protocol::response::{Answer, AnswerWriter, Provenance, Terse};
+use tollkeeper_protocol::response::{AnswerWriter, Provenance, Terse};
 use tollkeeper_protocol::status::{Decision as WireDecision, Retry};
-use tollkeeper_protocol::{EncodeError, Envelope, Op, Permit, ReservationId};
+use tollkeeper_protocol::{EncodeError, Envelope, Op, ReservationId};
 use tollkeeper_service::{ItemOutcome, ItemView, LoadedPolicy, LogPosition};
 
 use crate::binary::convert;
@@ -18,7 +20,6 @@ pub(super) struct CheckAnswer<'a> {
     loaded: &'a LoadedPolicy,
     form: Form,
     terse: Terse,
-    permit: Option<Permit>,
     now: Now,
     /// `None` for a check that got no decision.
     decision: Option<&'a Decision>,
@@ -37,21 +38,21 @@ impl<'a> CheckAnswer<'a> {
         readings: &'a [Reading],
         limits: &'a [u16],
     ) -> Self {
-        let is_local = item.fallback_cause().is_some();
+        let is_local = item.has_fallen_back();
         let marked = |position| LogPosition { position, ..LogPosition::default() };
         let position = match item.is_from_share() {
             true => marked(Provenance::MEMORY_POSITION),
-            false if is_local => marked(Provenance::LOCAL_POSITION),
+            false if is_local => {
+                cold_path();
+                marked(Provenance::LOCAL_POSITION)
+            }
             false => item.log_position().unwrap_or_default(),
         };
         let now = decision.now;
 
-        let retry = match (decision.verdict, decision.binding.and_then(|at| readings.get(at))) {
-            (Verdict::Allow, _) if decision.delay == Nanos::ZERO => Retry::None,
-            (Verdict::Allow, _) => Retry::After(decision.delay.get()),
-            (Verdict::Deny, Some(reading)) => convert::retry(reading.retry()),
-            // A policy rule denied the request, so a retry would be denied too.
-            (Verdict::Deny, None) => Retry::Never,
+        let retry = match decision.verdict {
+            Verdict::Allow if decision.delay == Nanos::ZERO => Retry::None,
+            _ => retry_time(decision, readings),
         };
         let terse = Terse {
             decision: convert::verdict(decision.verdict),
@@ -64,8 +65,7 @@ impl<'a> CheckAnswer<'a> {
                 LogPosition { now, ..position },
             ),
         };
-        let permit = decision.permit.map(convert::permit);
-        Self { item, loaded, form, terse, permit, now, decision: Some(decision), readings, limits }
+        Self { item, loaded, form, terse, now, decision: Some(decision), readings, limits }
     }
 
     /// Returns the response to a check that failed open, or that an outage override denied.
@@ -85,17 +85,7 @@ impl<'a> CheckAnswer<'a> {
             retry: if failed_open { Retry::None } else { Retry::OnOthers(None) },
             provenance,
         };
-        Self {
-            item,
-            loaded,
-            form,
-            terse,
-            permit: None,
-            now,
-            decision: None,
-            readings: &[],
-            limits: &[],
-        }
+        Self { item, loaded, form, terse, now, decision: None, readings: &[], limits: &[] }
     }
 
     /// Appends the response in the form that the client asked for. `text` is scratch space.
@@ -107,53 +97,94 @@ impl<'a> CheckAnswer<'a> {
         text: &mut String,
         out: &mut Vec<u8>,
     ) -> Result<(), EncodeError> {
+        let permit = self.decision.and_then(|decision| decision.permit.as_ref());
+        if self.form == Form::TERSE && permit.is_none() && op != Op::RESERVE {
+            self.terse.encode(op, envelope, out);
+            return Ok(());
+        }
+
+        let Self { item, loaded, decision, readings, limits, .. } = *self;
         let mut writer = AnswerWriter::begin(&self.terse, op, envelope, out);
         if self.form.numbers {
-            self.write_numbers(&mut writer);
+            let wall_nanos = self.now.utc.as_nanos();
+            write_numbers(&mut writer, wall_nanos, limits, readings, self.terse.binding);
         }
         if self.form.rendered {
-            let mut block = RenderedBlock { writer: &mut writer, text, has_body: false };
-            let Self { item, loaded, readings, limits, .. } = *self;
-            let rendered = match self.decision {
-                Some(decision) => {
-                    item.render_decision(loaded, decision, readings, limits, &mut block)
-                }
-                None => item.render(loaded, &mut block),
-            };
-            if rendered.is_some() && !block.has_body {
-                writer.end_rendered("", None);
-            }
+            write_rendered(&mut writer, item, loaded, decision, readings, limits, text);
         }
-        if let Some(permit) = &self.permit {
-            writer.permit(permit);
+        if let Some(permit) = permit {
+            cold_path();
+            writer.permit(&convert::permit(*permit));
         }
         if op == Op::RESERVE {
-            with_receipt(self.item, |receipt| receipt.iter().for_each(|it| writer.receipt(it)));
+            cold_path();
+            write_receipt(&mut writer, item);
         }
         writer.finish()
     }
 
-    /// Calls `f` with the parts of the response that are never omitted.
+    /// Appends the response without the blocks that may be omitted.
     #[inline(always)]
-    pub(super) fn with_shortest<R>(&self, f: impl FnOnce(&Answer<'_>) -> R) -> R {
-        let Self { item, terse, permit, .. } = *self;
-        with_receipt(item, |receipt| f(&Answer { permit, receipt, ..terse.into() }))
+    pub(super) fn encode_shortest(&self, op: Op, envelope: Envelope, out: &mut Vec<u8>) {
+        cold_path();
+        // What remains has a bounded size.
+        let _ = Self { form: Form::TERSE, ..*self }.encode(op, envelope, &mut String::new(), out);
     }
+}
 
-    #[inline(always)]
-    fn write_numbers(&self, writer: &mut AnswerWriter<'_>) {
-        writer.begin_numbers(self.now.utc.as_nanos());
-        for (position, reading) in self.readings.iter().enumerate() {
-            let Some(index) = limit_index(self.limits, position) else { continue };
-            // A limit is on standby if another limit in its fallback chain decides. It is omitted,
-            // or the client would take it to be charged or to deny. The binding limit is the
-            // exception, because the client looks up its numbers. The binding limit is on standby
-            // when holds fill a plan.
-            if !reading.is_on_standby() || reading.fits && self.terse.binding == Some(index) {
-                writer.limit(&convert::numbers(index, reading));
-            }
+/// Returns when to retry a denied check, or when to serve a delayed one.
+#[inline(always)]
+fn retry_time(decision: &Decision, readings: &[Reading]) -> Retry {
+    cold_path();
+    match (decision.verdict, decision.binding.and_then(|at| readings.get(at))) {
+        (Verdict::Allow, _) => Retry::After(decision.delay.get()),
+        (Verdict::Deny, Some(reading)) => convert::retry(reading.retry()),
+        // A policy rule denied the request, so a retry would be denied too.
+        (Verdict::Deny, None) => Retry::Never,
+    }
+}
+
+#[inline(always)]
+fn write_numbers(
+    writer: &mut AnswerWriter<'_>,
+    wall_nanos: u64,
+    limits: &[u16],
+    readings: &[Reading],
+    binding: Option<u16>,
+) {
+    writer.begin_numbers(wall_nanos);
+    for (position, reading) in readings.iter().enumerate() {
+        let Some(index) = limit_index(limits, position) else { continue };
+        // A limit is on standby if another limit in its fallback chain decides. It is omitted, or the
+        // client would take it to be charged or to deny. The binding limit is the exception, because
+        // the client looks up its numbers. The binding limit is on standby when holds fill a plan.
+        if !reading.is_on_standby() || reading.fits && binding == Some(index) {
+            writer.limit(&convert::numbers(index, reading));
         }
-        writer.end_numbers();
+    }
+    writer.end_numbers();
+}
+
+#[inline(never)]
+fn write_rendered(
+    writer: &mut AnswerWriter<'_>,
+    item: ItemView<'_>,
+    loaded: &LoadedPolicy,
+    decision: Option<&Decision>,
+    readings: &[Reading],
+    limits: &[u16],
+    text: &mut String,
+) {
+    let mut block = RenderedBlock { writer, text, has_body: false };
+    let rendered = match decision {
+        Some(decision) => item.render_decision(loaded, decision, readings, limits, &mut block),
+        None => {
+            cold_path();
+            item.render(loaded, &mut block)
+        }
+    };
+    if rendered.is_some() && !block.has_body {
+        writer.end_rendered("", None);
     }
 }
 
@@ -166,13 +197,12 @@ fn limit_index(limits: &[u16], position: usize) -> Option<u16> {
     }
 }
 
-/// Calls `f` with the receipt of the item, if the item has made a reservation.
-#[inline(always)]
-fn with_receipt<R>(item: ItemView<'_>, f: impl FnOnce(Option<Receipt<'_>>) -> R) -> R {
-    let Some(receipt) = item.receipt() else { return f(None) };
+/// Adds the receipt of the item, if the item has made a reservation.
+fn write_receipt(writer: &mut AnswerWriter<'_>, item: ItemView<'_>) {
+    let Some(receipt) = item.receipt() else { return };
     let granted: Vec<u64> = receipt.granted.iter().map(|(_, units)| *units).collect();
-    let id = ReservationId(receipt.id.0);
-    f(Some(Receipt { id, expires_nanos: receipt.expires_after.get(), granted: granted[..].into() }))
+    let (id, expires_nanos) = (ReservationId(receipt.id.0), receipt.expires_after.get());
+    writer.receipt(&Receipt { id, expires_nanos, granted: granted[..].into() });
 }
 
 /// The block of a response that has the HTTP status, headers and body.

@@ -52,6 +52,13 @@ pub(super) enum RequestError {
     OnlyWithoutLimit,
 }
 
+/// Returns `error`, and tells the compiler to optimize for valid requests.
+#[inline(always)]
+pub(super) fn refuse<T>(error: RequestError) -> Result<T, RequestError> {
+    core::hint::cold_path();
+    Err(error)
+}
+
 impl RequestError {
     pub(super) fn code(&self) -> Code {
         match self {

@@ -1,12 +1,14 @@
 //! The first pass: decodes and authorizes each frame, and adds its request or its reply to a
 //! [`ReplyQueue`].
 //!
-//! A request names a [`Handle`] of the policy by number. Each request is *resolved* at once, which
+//! A request names a [`Handle`] of the policy by number. Each request is then *resolved*, which
 //! means finding the counters that it affects.
+
+use core::hint::cold_path;
 
 use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::permit::PermitId;
-use tollkeeper_engine::time::{Nanos, Now, UtcTime};
+use tollkeeper_engine::time::{Nanos, Now, Timestamp, UtcTime};
 use tollkeeper_policy::{self as policy, Handle, Permissions, RequestPart};
 use tollkeeper_protocol::limits::{PROTOCOL_ERRORS_MAX, TIED_PERMITS_MAX};
 use tollkeeper_protocol::request::{self, Form, Release, Renew, Request, decode_item};
@@ -16,14 +18,16 @@ use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::trailer::Trailer;
 use tollkeeper_protocol::usage::{Usage, UsageAnswer};
 use tollkeeper_protocol::{Envelope, Flags, Frame, Message, Op, RequestId};
-use tollkeeper_service::{Attempt, BadChargeTime, Intent, LoadedPolicy, Requests, UnservedCause};
+use tollkeeper_service::{
+    Attempt, BadChargeTime, Intent, Item, LoadedPolicy, Requests, UnservedCause,
+};
 
 use crate::Client;
 use crate::access::Access;
 use crate::binary::convert;
 use crate::caller_limits::caller_limits;
 
-use super::error::{RequestError, encode_error, truncate_message};
+use super::error::{RequestError, encode_error, refuse, truncate_message};
 use super::queue::{QueuedReply, ReplyQueue, ReplySource};
 use super::values::{collect_costs, collect_minimums, packed_values, with_values};
 use super::{Session, SessionContext, SessionState, TOO_MANY_ERRORS};
@@ -51,24 +55,47 @@ impl Session {
         &mut self,
         queue: &mut ReplyQueue,
         context: &mut SessionContext<'_, F>,
+        frame: Frame<'_>,
+    ) -> bool {
+        let (call, message) = (frame.header.call, frame.message());
+        if message.op != Op::CHECK || Trailer::is_in(&message) || self.state != SessionState::Open {
+            cold_path();
+            // Lending a copy lets `frame` stay in registers.
+            return self.parse_other_frame(queue, context, &{ frame });
+        }
+
+        let message = Message { op: Op::CHECK, ..message };
+        let added = match request::Check::decode(&message, request::Intent::Charge) {
+            Ok(check) => self.add_check(queue, context, call, &message, &check),
+            Err(error) => refuse(RequestError::Decode(error)),
+        };
+        if let Err(error) = added {
+            cold_path();
+            context.tail_error(&self.client, Op::CHECK, error);
+            self.reject(queue, call, Op::CHECK, error, true);
+        }
+        true
+    }
+
+    /// Queues any frame but a CHECK without a trailer in an open session.
+    #[inline(never)]
+    fn parse_other_frame<F: FnMut() -> Now>(
+        &mut self,
+        queue: &mut ReplyQueue,
+        context: &mut SessionContext<'_, F>,
         frame: &Frame<'_>,
     ) -> bool {
-        let message = frame.message();
-        let call = frame.header.call;
         if self.state != SessionState::Open {
             return self.parse_frame_when_not_open(queue, context, frame);
         }
 
-        let has_reply = message.wants_reply();
+        let (call, message) = (frame.header.call, frame.message());
         let parsed = match message.op {
             _ if Trailer::is_in(&message) => self.parse_with_trailer(queue, context, frame),
-            Op::CHECK => match request::Check::decode(&message, request::Intent::Charge) {
-                Ok(check) => self.add_check(queue, context, call, &message, &check),
-                Err(error) => Err(RequestError::Decode(error)),
-            },
             Op::USAGE => self.handle_usage(queue, context, frame),
             _ => self.parse_request(queue, context, call, &message),
         };
+        let has_reply = message.wants_reply();
         if let Err(error) = parsed {
             context.tail_error(&self.client, message.op, error);
             self.reject(queue, call, message.op, error, has_reply);
@@ -255,7 +282,7 @@ impl Session {
         }
     }
 
-    /// Authorizes, resolves and queues a CHECK or a PEEK.
+    /// Authorizes and queues a CHECK or a PEEK.
     #[inline(always)]
     fn add_check<F: FnMut() -> Now>(
         &mut self,
@@ -286,7 +313,7 @@ impl Session {
         self.enqueue(queue, context, call_id, message, at, options)
     }
 
-    /// Authorizes, resolves and queues any request that the service has to decide.
+    /// Authorizes and queues any request that the service has to decide.
     #[inline(never)]
     fn add_request<F: FnMut() -> Now>(
         &mut self,
@@ -328,7 +355,8 @@ impl Session {
         self.enqueue(queue, context, call_id, message, at, options)
     }
 
-    /// Resolves the request that was just added at the index `at`, and queues its reply.
+    /// Queues the reply to the request that was just added at the index `at`. Resolves the request,
+    /// unless it is a check that can wait for the others.
     #[inline(always)]
     fn enqueue<F: FnMut() -> Now>(
         &mut self,
@@ -340,16 +368,25 @@ impl Session {
         Options { form, tied, timeout }: Options,
     ) -> Result<(), RequestError> {
         let requests = &mut queue.requests;
+        let item = requests.item_mut(at);
         let attempt = match self.retry_timeout {
             _ if message.flags.contains(Flags::LAST_TRY) => Attempt::Last,
             Some(_) if message.wants_reply() => Attempt::NotLast,
             _ => Attempt::Unmarked,
         };
-        requests.item_mut(at).set_attempt(attempt);
-        self.set_deadline(requests, at, timeout.map(Nanos::new), context);
+        item.set_attempt(attempt);
+        if let Some(time) = self.set_deadline(item, timeout.map(Nanos::new), context) {
+            requests.respond_before(time);
+        }
 
-        // A request that fails to resolve already has its outcome, and gets no permit.
-        if context.decider.resolve(requests, at, context.view.loaded).is_ok() && tied {
+        // Most checks are resolved together, after the last frame. A request that fails to resolve
+        // already has its outcome, and gets no permit.
+        let is_deferred = matches!(message.op, Op::CHECK | Op::PEEK) && !tied;
+        if !is_deferred
+            && context.decider.resolve(requests, at, context.view.loaded).is_ok()
+            && tied
+        {
+            cold_path();
             if let Err(error) = self.ensure_tied_capacity(queue.tied_count, context) {
                 queue.requests.remove_last(at);
                 return Err(error);
@@ -364,8 +401,8 @@ impl Session {
         Ok(())
     }
 
-    /// Converts the request's timeout, `timeout`, to a deadline. For a client that retries, also
-    /// sets the time by which the node must respond.
+    /// Converts the request's timeout, `timeout`, to a deadline. For a client that retries,
+    /// returns the time by which the node must respond.
     ///
     /// A read that waits for the log may block later reads. A retrying client's requests therefore
     /// need a timely response even without a deadline, or they would delay a last attempt that is
@@ -373,28 +410,27 @@ impl Session {
     #[inline(always)]
     fn set_deadline<F: FnMut() -> Now>(
         &mut self,
-        requests: &mut Requests,
-        at: usize,
+        item: &mut Item,
         timeout: Option<Nanos>,
         context: &mut SessionContext<'_, F>,
-    ) {
-        let read_at = context.arrived_at.unwrap_or(context.clock.now().time);
+    ) -> Option<Timestamp> {
+        let read_at = || context.arrived_at.unwrap_or(context.clock.now().time);
         let Some(timeout) = timeout else {
-            if let Some(wait) = self.retry_timeout {
-                requests.respond_before(read_at.after(wait));
-            }
-            return;
+            return self.retry_timeout.map(|wait| read_at().after(wait));
         };
 
-        let clock = context.decider.service.clock();
-        let arrival =
-            context.earliest_arrival.get_or_insert_with(|| clock.earliest_arrival(read_at));
+        let arrival = context.earliest_arrival.get_or_insert_with(|| {
+            cold_path();
+            context.decider.service.clock().earliest_arrival(read_at())
+        });
         let deadline = arrival.after(timeout);
-        requests.item_mut(at).set_deadline(deadline);
-        if self.retry_timeout.is_some() || requests.item(at).attempt() == Attempt::Last {
-            requests.respond_before(deadline);
-            self.retry_timeout = self.retry_timeout.map(|_| timeout.max(RETRY_TIMEOUT_MIN));
+        item.set_deadline(deadline);
+        match &mut self.retry_timeout {
+            Some(wait) => *wait = timeout.max(RETRY_TIMEOUT_MIN),
+            None if item.attempt() == Attempt::Last => {}
+            None => return None,
         }
+        Some(deadline)
     }
 
     /// Checks that one more permit can be tied to the connection, besides `queued` undecided ones.
@@ -513,14 +549,16 @@ impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
         layout: u64,
     ) -> Result<&'w Handle, RequestError> {
         let handle = lookup_handle(self.view.loaded, number, layout)?;
-        if access.allows_api(handle) { Ok(handle) } else { Err(RequestError::ApiNotAllowed) }
+        if access.allows_api(handle) { Ok(handle) } else { refuse(RequestError::ApiNotAllowed) }
     }
 
     /// Fails if the request must not be forwarded and another node is the leader.
     #[inline(always)]
     fn check_forwarding(&self, no_forward: bool) -> Result<(), RequestError> {
-        let leader = no_forward.then(|| self.decider.service.peers().other_leader()).flatten();
-        leader.map_or(Ok(()), |leader| Err(RequestError::NotLeader(leader)))
+        if no_forward && let Some(leader) = self.decider.service.peers().other_leader() {
+            return refuse(RequestError::NotLeader(leader));
+        }
+        Ok(())
     }
 
     fn inline_charge(&self, limit: &request::InlineLimit<'_>) -> Result<Charge, RequestError> {
@@ -585,8 +623,11 @@ fn part_without_costs<'a>(values: &'a [Option<&'a [u8]>]) -> RequestPart<'a> {
 
 #[inline]
 fn lookup_handle(loaded: &LoadedPolicy, number: u32, layout: u64) -> Result<&Handle, RequestError> {
-    let handle = loaded.policy.handle(number).ok_or(RequestError::UnknownHandle(number))?;
-    if handle.layout() == layout { Ok(handle) } else { Err(RequestError::StaleHandle(number)) }
+    match loaded.policy.handle(number) {
+        Some(handle) if handle.layout() == layout => Ok(handle),
+        Some(_) => refuse(RequestError::StaleHandle(number)),
+        None => refuse(RequestError::UnknownHandle(number)),
+    }
 }
 
 #[inline]
@@ -601,5 +642,5 @@ fn intent(intent: request::Intent, id: Option<RequestId>) -> Intent {
 #[inline]
 fn check_permissions(access: &Access, op: Op) -> Result<(), RequestError> {
     let needed = convert::required_permissions(op);
-    if access.has_permission(needed) { Ok(()) } else { Err(RequestError::Forbidden(needed)) }
+    if access.has_permission(needed) { Ok(()) } else { refuse(RequestError::Forbidden(needed)) }
 }

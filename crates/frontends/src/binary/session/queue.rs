@@ -50,6 +50,7 @@ pub(super) enum ReplySource {
 }
 
 impl ReplyQueue {
+    #[inline(always)]
     pub fn clear(&mut self) {
         self.requests.clear();
         self.replies.clear();

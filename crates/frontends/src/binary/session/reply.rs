@@ -1,6 +1,8 @@
 //! The second pass: decides the requests of a [`ReplyQueue`] in order, unless the cluster already
 //! has, and writes each reply to its [`Destination`].
 
+use core::hint::cold_path;
+
 use tollkeeper_engine::reservation::Receipt;
 use tollkeeper_engine::session;
 use tollkeeper_engine::time::{Nanos, Now};
@@ -32,24 +34,39 @@ impl Session {
         context: &mut SessionContext<'_, F>,
         out: &mut Vec<u8>,
     ) {
-        let ReplyQueue { requests, replies, errors, encoded, with_trailers, should_close, .. } =
-            queue;
-        context.decider.decide(requests, 0..requests.len(), context.view, context.clock);
+        let indexes = 0..queue.requests.len();
+        context.decider.decide(&mut queue.requests, indexes, context.view, context.clock);
+        self.write_queue(queue, context, out);
+        context.decider.end_batch();
+        if context.decider.service.tail().is_watched() {
+            context.tail_replies(&self.client, queue);
+        }
+    }
+
+    #[inline(never)]
+    fn write_queue<F: FnMut() -> Now>(
+        &mut self,
+        ReplyQueue { requests, replies, errors, encoded, with_trailers, should_close, .. }: &ReplyQueue,
+        context: &mut SessionContext<'_, F>,
+        out: &mut Vec<u8>,
+    ) {
+        let has_additions = !with_trailers.is_empty()
+            || self.wants_subjects && context.view.loaded.policy.has_accounts_or_tiers();
         let mut encoded_from = 0;
         let mut replies = replies.iter();
         while let Some(reply) = replies.next() {
             match reply.source {
                 ReplySource::Encoded(end) => {
+                    cold_path();
                     out.extend_from_slice(&encoded[encoded_from..end as usize]);
                     encoded_from = end as usize;
                 }
                 ReplySource::Batch { items, no_reply } => {
+                    cold_path();
+                    let (items, rest) = replies.as_slice().split_at(items as usize);
+                    replies = rest.iter();
                     let begin = out.len();
-                    let mut response = BatchResponse::begin(reply.call_id, items as usize, out);
-                    for item in replies.by_ref().take(items as usize) {
-                        self.reply_to(requests, errors, context, item, &mut response);
-                    }
-                    response.finish();
+                    self.write_batch(requests, errors, context, reply.call_id, items, out);
                     if no_reply {
                         out.truncate(begin);
                     }
@@ -58,11 +75,13 @@ impl Session {
                     let start = out.len();
                     let closes = *should_close && replies.len() == 0;
                     self.reply_to(requests, errors, context, reply, OwnFrame { closes, out });
+                    if !has_additions {
+                        continue;
+                    }
                     if self.wants_subjects {
                         context.append_subject(requests, reply, start, out);
                     }
-                    if !with_trailers.is_empty()
-                        && let ReplySource::Request { index, no_reply: false, .. } = reply.source
+                    if let ReplySource::Request { index, no_reply: false, .. } = reply.source
                         && with_trailers.binary_search(&(index as usize)).is_ok()
                     {
                         context.append_trailer(requests, index as usize, start, out);
@@ -70,10 +89,23 @@ impl Session {
                 }
             }
         }
-        context.decider.end_batch();
-        if context.decider.service.tail().is_watched() {
-            context.tail_replies(&self.client, queue);
+    }
+
+    #[inline(never)]
+    fn write_batch<F: FnMut() -> Now>(
+        &mut self,
+        requests: &Requests,
+        errors: &[RequestError],
+        context: &mut SessionContext<'_, F>,
+        call_id: u64,
+        items: &[QueuedReply],
+        out: &mut Vec<u8>,
+    ) {
+        let mut response = BatchResponse::begin(call_id, items.len(), out);
+        for item in items {
+            self.reply_to(requests, errors, context, item, &mut response);
         }
+        response.finish();
     }
 
     /// Writes and dequeues the replies that were decided from quota shares. The items of a BATCH
@@ -115,7 +147,7 @@ impl Session {
     }
 
     /// Writes the response to one finished request, if the request has a response.
-    #[inline(never)]
+    #[inline(always)]
     fn reply_to<F: FnMut() -> Now>(
         &mut self,
         requests: &Requests,
@@ -134,11 +166,13 @@ impl Session {
 
         let item = requests.item(at);
         let ItemOutcome::Decided { decision, readings, limits } = item.outcome() else {
-            return self.reply_without_decision(item, context, reply, form, to);
+            cold_path();
+            return self.reply_without_decision(requests.item(at), context, reply, form, to);
         };
         if let Some(permit) = &decision.permit
             && item.is_tied_to_connection()
         {
+            cold_path();
             self.tied_permits.push(TiedPermit { permit: permit.id, id: item.id() });
         }
         let answer =
@@ -251,7 +285,7 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
     }
 
     /// Adds the account and the tier to the response that begins at `start`, if it has numbers.
-    #[inline(always)]
+    #[inline(never)]
     fn append_subject(
         &self,
         requests: &Requests,
@@ -316,7 +350,7 @@ impl Destination for OwnFrame<'_> {
         // The policy's size limits should make a failure impossible. The client would still need its
         // permit, so send a shorter response.
         if answer.encode(reply.op, envelope, text, self.out).is_err() {
-            let _ = answer.with_shortest(|shortest| shortest.encode(reply.op, envelope, self.out));
+            answer.encode_shortest(reply.op, envelope, self.out);
         }
     }
 
@@ -339,11 +373,11 @@ impl Destination for OwnFrame<'_> {
 impl Destination for &mut BatchResponse<'_> {
     #[inline(always)]
     fn write_check(self, reply: &QueuedReply, answer: &CheckAnswer<'_>, text: &mut String) {
-        answer.with_shortest(|shortest| {
-            self.answer_with(reply.op, shortest, |out| {
-                answer.encode(reply.op, Envelope::Item, text, out)
-            });
-        });
+        self.answer_with(
+            #[inline(always)]
+            |out| answer.encode(reply.op, Envelope::Item, text, out),
+            |out| answer.encode_shortest(reply.op, Envelope::Item, out),
+        );
     }
 
     fn write(self, reply: &QueuedReply, body: ReplyBody<'_>) {

@@ -9,7 +9,7 @@ use tollkeeper_protocol::codec::{List, Sparse};
 use tollkeeper_protocol::limits::{LONG_VALUE_BYTES_MAX, METERS_MAX, SLOTS_MAX};
 use tollkeeper_service::PackedValues;
 
-use super::error::RequestError;
+use super::error::{RequestError, refuse};
 
 /// Returns one cost per meter, with 0 for omitted meters. `buffer` holds the costs. Without any costs,
 /// returns an empty slice, which the policy charges as one request.
@@ -57,7 +57,7 @@ pub(super) fn packed_values<'a>(
     let slots = handle.slots().len();
     let presence = sparse.presence();
     if presence >> slots.min(SLOTS_MAX) != 0 {
-        return Err(RequestError::UnknownSlot { presence, slots });
+        return refuse(RequestError::UnknownSlot { presence, slots });
     }
     Ok(PackedValues { presence: presence as u32, bytes: sparse.as_wire().unwrap_or_default() })
 }

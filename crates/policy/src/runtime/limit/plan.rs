@@ -47,7 +47,11 @@ impl LimitsId {
 /// The plans that one thread has compiled.
 #[derive(Clone, Default)]
 pub(crate) struct PlanCache {
-    plans: HashTable<Plan>,
+    plans: Vec<Plan>,
+    /// Indexes into `plans`.
+    by_hash: HashTable<usize>,
+    /// The index of the plan that was used last. Consecutive checks often share a plan.
+    recent: usize,
     step_count: usize,
 }
 
@@ -106,27 +110,52 @@ impl PlanCache {
         now: UtcTime,
         calendars: &mut CalendarCache,
     ) -> &[PlanStep] {
-        let hash = plan_hash(id, facts.tier, facts.matched);
-        if let Some(bucket) = self.plans.find_bucket_index(hash, |plan| plan.hash == hash)
-            && self.plans.get_bucket(bucket).is_some_and(|plan| plan.is_for(id, facts, now))
-        {
-            return self.plans.get_bucket(bucket).map_or(&[], |plan| &plan.steps);
+        if !self.plans.get(self.recent).is_some_and(
+            #[inline(always)]
+            |plan| plan.is_for(id, facts, now),
+        ) {
+            self.recent = self.find_or_compile(id, limits, facts, now, calendars);
         }
-        self.insert(Plan::compile(id, limits, facts, now, calendars))
+        self.plans.get(self.recent).map_or(&[], |plan| &plan.steps)
     }
 
-    /// Adds `plan` in place of any plan with the same hash, such as that of an earlier window.
+    /// Returns the index of the plan.
     #[cold]
-    fn insert(&mut self, plan: Plan) -> &[PlanStep] {
-        if let Ok(expired) = self.plans.find_entry(plan.hash, |known| known.hash == plan.hash) {
-            self.step_count -= expired.remove().0.steps.len() + 1;
+    #[inline(never)]
+    fn find_or_compile(
+        &mut self,
+        id: LimitsId,
+        limits: &[Limit],
+        facts: &Facts<'_>,
+        now: UtcTime,
+        calendars: &mut CalendarCache,
+    ) -> usize {
+        let hash = plan_hash(id, facts.tier, facts.matched);
+        let known = self.by_hash.find(hash, |index| self.plans[*index].hash == hash).copied();
+        match known {
+            Some(index) if self.plans[index].is_for(id, facts, now) => index,
+            _ => self.insert(known, Plan::compile(id, limits, facts, now, calendars)),
         }
+    }
+
+    /// Adds `plan` in place of the `known` plan with the same hash, such as that of an earlier window.
+    /// Returns the index.
+    #[cold]
+    fn insert(&mut self, mut known: Option<usize>, plan: Plan) -> usize {
+        self.step_count -= known.map_or(0, |index| self.plans[index].steps.len() + 1);
         if self.step_count + plan.steps.len() >= STEPS_MAX {
-            *self = Self::default();
+            (*self, known) = (Self::default(), None);
         }
 
         self.step_count += plan.steps.len() + 1;
-        &self.plans.insert_unique(plan.hash, plan, |plan| plan.hash).into_mut().steps
+        if let Some(index) = known {
+            self.plans[index] = plan;
+            return index;
+        }
+        let index = self.plans.len();
+        self.by_hash.insert_unique(plan.hash, index, |index| self.plans[*index].hash);
+        self.plans.push(plan);
+        index
     }
 }
 
@@ -137,10 +166,8 @@ fn plan_hash(id: LimitsId, tier: Option<u16>, matched: &[u64]) -> u64 {
         let product = u128::from(hash ^ word) * u128::from(MULTIPLIER);
         product as u64 ^ (product >> 64) as u64
     };
-    matched.iter().fold(
-        id.0 ^ u64::from(tier.unwrap_or(u16::MAX)).wrapping_mul(MULTIPLIER).rotate_left(32),
-        mix,
-    )
+    let tier = tier.map_or(0, |tier| u64::from(tier) + 1);
+    matched.iter().fold(mix(id.0, &tier), mix)
 }
 
 impl Plan {
@@ -179,11 +206,13 @@ impl Plan {
 
     #[inline(always)]
     fn is_for(&self, id: LimitsId, facts: &Facts<'_>, now: UtcTime) -> bool {
-        // A handle's bitmaps all have the same length, which is too short for `memcmp` to pay.
         self.limits == id
             && self.tier == facts.tier
             && self.valid.contains(&now)
-            && self.matched.iter().zip(facts.matched).all(|(known, word)| known == word)
+            && match (&*self.matched, facts.matched) {
+                ([known], [word]) => known == word,
+                (known, words) => known.iter().eq(words),
+            }
     }
 }
 
@@ -269,7 +298,9 @@ impl PlanStep {
         let amount = facts.request.costs.get(usize::from(template.meter));
         let cost = cost_of(amount, template.charge.cost, template.default_cost).ok()?;
 
-        let charge = charges.push_mut(template.charge);
+        // Unlike `push`, this copies the template only once.
+        charges.extend_from_slice(core::slice::from_ref(&template.charge));
+        let charge = charges.last_mut()?;
         charge.key = key;
         charge.cost = cost;
         if let (Some(window), Quota::Calendar(calendar)) = (window, &mut charge.quota) {

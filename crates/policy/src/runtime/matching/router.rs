@@ -36,6 +36,8 @@ pub(crate) enum Relation {
 pub(crate) struct Router {
     /// The distinct methods that the routes name.
     methods: Vec<Box<[u8]>>,
+    /// The indexes of `GET` and `POST` in `methods`, which most requests would otherwise search for.
+    get_and_post: [Option<u16>; 2],
     /// The trie. The root is at index 0.
     nodes: Vec<RouteNode>,
     words: usize,
@@ -68,31 +70,37 @@ struct RouteEnd {
 }
 
 impl RouteNode {
-    /// Looks up `segment`, ignoring ASCII case. Literals are stored in lower case.
+    /// Returns the child for the first segment of `path`, and what follows that segment.
     #[inline(always)]
-    fn literal_child(&self, segment: &[u8]) -> Option<u32> {
+    fn follow_literal<'p>(&self, path: &'p [u8]) -> Option<(u32, &'p [u8])> {
         if self.literals.len() <= LINEAR_SEARCH_MAX {
+            // Comparing prefixes saves finding the end of the segment.
             for (literal, child) in &self.literals {
-                if bytes_equal(literal, segment) {
-                    return Some(*child);
+                if let Some((segment, rest @ ([] | [b'/', ..]))) =
+                    path.split_at_checked(literal.len())
+                    && bytes_equal(literal, segment)
+                {
+                    return Some((*child, rest));
                 }
             }
-        } else if let Ok(at) =
-            self.literals.binary_search_by(|(literal, _)| (**literal).cmp(segment))
-        {
-            return Some(self.literals[at].1);
         }
-        self.literal_child_in_other_case(segment)
-    }
-
-    #[inline(never)]
-    fn literal_child_in_other_case(&self, segment: &[u8]) -> Option<u32> {
-        if self.literals.is_empty() || !segment.iter().any(u8::is_ascii_uppercase) {
+        if self.literals.is_empty() {
             return None;
         }
+        core::hint::cold_path();
+        let (segment, rest) = split_segment(path);
+        Some((self.literal_child(segment)?, rest))
+    }
+
+    /// Looks up `segment`, ignoring ASCII case. Literals are stored in lower case.
+    #[inline(never)]
+    fn literal_child(&self, segment: &[u8]) -> Option<u32> {
         let lower = || segment.iter().map(u8::to_ascii_lowercase);
-        let found =
-            self.literals.binary_search_by(|(literal, _)| literal.iter().copied().cmp(lower()));
+        let found = if segment.iter().any(u8::is_ascii_uppercase) {
+            self.literals.binary_search_by(|(literal, _)| literal.iter().copied().cmp(lower()))
+        } else {
+            self.literals.binary_search_by(|(literal, _)| (**literal).cmp(segment))
+        };
         found.ok().map(|index| self.literals[index].1)
     }
 
@@ -137,6 +145,7 @@ impl Default for Router {
     fn default() -> Self {
         Self {
             methods: Vec::new(),
+            get_and_post: [None; 2],
             nodes: vec![RouteNode::default()],
             words: 0,
             patterns: Vec::new(),
@@ -191,12 +200,20 @@ impl Router {
     /// Returns `None` if no route names `method`. Only routes for any method match such a request.
     #[inline(always)]
     fn index_of(&self, method: &[u8]) -> Option<u16> {
-        for (index, known) in (0..).zip(&self.methods) {
-            if bytes_equal(known, method) {
-                return Some(index);
-            }
+        if method == b"GET" {
+            self.get_and_post[0]
+        } else if method == b"POST" {
+            self.get_and_post[1]
+        } else {
+            self.search_methods(method)
         }
-        None
+    }
+
+    #[inline(never)]
+    fn search_methods(&self, method: &[u8]) -> Option<u16> {
+        (0..)
+            .zip(&self.methods)
+            .find_map(|(index, known)| bytes_equal(known, method).then_some(index))
     }
 
     fn add_method(&mut self, method: &[u8]) -> u16 {
@@ -204,6 +221,7 @@ impl Router {
             return index;
         }
         self.methods.push(method.into());
+        self.get_and_post = [&b"GET"[..], b"POST"].map(|method| self.search_methods(method));
         (self.methods.len() - 1) as u16
     }
 
@@ -237,17 +255,18 @@ impl Router {
             // Most APIs have at most 64 route sets, and a store is faster than `memset`.
             [word] if self.words == 1 => *word = 0,
             _ => {
+                core::hint::cold_path();
                 matched.clear();
                 matched.resize(self.words, 0);
             }
         }
 
-        let path = path.strip_prefix(b"/").unwrap_or(path);
-        let rest = (!path.is_empty()).then_some(path);
+        let rest = if path.len() > 1 { path } else { &[] };
         self.walk(0, rest, self.index_of(method), matched);
         // A route for `GET` also matches `HEAD`.
         if method == b"HEAD" {
-            self.walk(0, rest, self.index_of(b"GET"), matched);
+            core::hint::cold_path();
+            self.walk_again(0, rest, self.index_of(b"GET"), matched);
         }
     }
 
@@ -367,49 +386,50 @@ impl Router {
         search.visit(0, &route.segments);
     }
 
-    /// Marks the matches at and below `node`. `rest` is `None` once the path has no segments left.
+    /// Marks the matches at and below `node`. `rest` has the remaining segments, each after a slash.
     /// Only parameters recurse, at most `ROUTE_SEGMENTS_MAX` deep.
-    fn walk(
-        &self,
-        mut node: u32,
-        mut rest: Option<&[u8]>,
-        method: Option<u16>,
-        matched: &mut [u64],
-    ) {
+    #[inline(always)]
+    fn walk(&self, mut node: u32, mut rest: &[u8], method: Option<u16>, matched: &mut [u64]) {
         loop {
             let current = &self.nodes[node as usize];
             mark(&current.wildcard_ends, method, matched);
-            let Some(path) = rest else { return mark(&current.ends, method, matched) };
-            let has_parameters = current.any.is_some() || !current.templates.is_empty();
-            if current.literals.is_empty() && !has_parameters {
-                return;
-            }
+            let [_, path @ ..] = rest else { return mark(&current.ends, method, matched) };
 
-            let length = path.iter().position(|byte| *byte == b'/').unwrap_or(path.len());
-            let segment = &path[..length];
-            rest = path.get(length + 1..);
-            if has_parameters {
-                self.walk_parameters(current, segment, rest, method, matched);
+            if current.any.is_some() || !current.templates.is_empty() {
+                self.walk_parameters(current, path, method, matched);
             }
-            let Some(child) = current.literal_child(segment) else { return };
-            node = child;
+            let Some((child, after)) = current.follow_literal(path) else { return };
+            (node, rest) = (child, after);
         }
     }
 
+    /// A copy of [`Self::walk`] that is not inlined.
+    #[inline(never)]
+    fn walk_again(&self, node: u32, rest: &[u8], method: Option<u16>, matched: &mut [u64]) {
+        self.walk(node, rest, method, matched);
+    }
+
+    #[cold]
     #[inline(never)]
     fn walk_parameters(
         &self,
         node: &RouteNode,
-        segment: &[u8],
-        rest: Option<&[u8]>,
+        path: &[u8],
         method: Option<u16>,
         matched: &mut [u64],
     ) {
+        let (segment, rest) = split_segment(path);
         let templates = node.templates.iter().filter(|(template, _)| template.matches(segment));
         for child in templates.map(|(_, child)| *child).chain(node.any) {
-            self.walk(child, rest, method, matched);
+            self.walk_again(child, rest, method, matched);
         }
     }
+}
+
+/// Splits `path` before its first slash.
+#[inline]
+fn split_segment(path: &[u8]) -> (&[u8], &[u8]) {
+    path.split_at(path.iter().position(|byte| *byte == b'/').unwrap_or(path.len()))
 }
 
 /// The method of the route that a search starts from.

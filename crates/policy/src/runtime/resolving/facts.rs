@@ -63,13 +63,25 @@ impl Handle {
         buffers: &'f mut RouteBuffers,
     ) -> Result<Facts<'f>, ResolveError> {
         let mut facts = self.initial_facts(request);
+        self.complete_facts(&mut facts, context, buffers)?;
+        Ok(facts)
+    }
+
+    /// Adds the route, the account and the tier to the [initial facts](Self::initial_facts).
+    #[inline(always)]
+    pub(super) fn complete_facts<'f>(
+        &'f self,
+        facts: &mut Facts<'f>,
+        context: &Context<'f>,
+        buffers: &'f mut RouteBuffers,
+    ) -> Result<(), ResolveError> {
         if let Some(router) = &self.routing.router {
-            self.resolve_route(router, context, buffers, &mut facts)?;
+            self.resolve_route(router, context, buffers, facts)?;
         }
         if self.tiers.slot.is_some() || self.account.is_some() {
-            self.resolve_subject(request, context, &mut facts);
+            self.resolve_subject(context, facts);
         }
-        Ok(facts)
+        Ok(())
     }
 
     #[inline(never)]
@@ -100,7 +112,7 @@ impl Handle {
         context: &Context<'f>,
     ) -> Facts<'f> {
         let mut facts = self.initial_facts(request);
-        self.resolve_subject(request, context, &mut facts);
+        self.resolve_subject(context, &mut facts);
         facts
     }
 
@@ -167,12 +179,8 @@ impl Handle {
 
     /// Resolves the account and the tier. Values in the request take precedence over identity
     /// records.
-    fn resolve_subject<'f>(
-        &'f self,
-        request: &Request<'f>,
-        context: &Context<'f>,
-        facts: &mut Facts<'f>,
-    ) {
+    fn resolve_subject<'f>(&'f self, context: &Context<'f>, facts: &mut Facts<'f>) {
+        let request = &{ facts.request };
         let mut tier = self.tiers.slot.and_then(|slot| request.value(slot));
         if let Some(slots) = &self.account {
             facts.account_slot = Some(slots.account);

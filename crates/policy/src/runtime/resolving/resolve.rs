@@ -30,6 +30,8 @@
 //! the amount. If an estimate of 500 tokens is charged 1,000 units, the unit cost is 2, and a
 //! settlement of 300 tokens costs 600.
 
+use core::hint::cold_path;
+
 use tollkeeper_engine::charge::{CHARGES_MAX, Charge, ChargeOn, CostSharing};
 use tollkeeper_engine::delay::MaxDelay;
 use tollkeeper_engine::quota::{Quota, UNITS_MAX};
@@ -128,6 +130,7 @@ impl Handle {
             resolved.count = found;
             return Ok(resolved);
         }
+        cold_path();
         resolved.discard(charges, limits);
         Err(appended.err().unwrap_or(ResolveError::TooManyLimits { found }))
     }
@@ -143,22 +146,19 @@ impl Handle {
         resolved: &mut Resolved,
     ) -> Result<(), ResolveError> {
         let Scratch { route, calendars, plans } = scratch;
-        let facts = self.facts(request, context, route)?;
+        let mut facts = self.initial_facts(request);
+        self.complete_facts(&mut facts, context, route)?;
         resolved.tier = facts.tier;
-        if self.slots.declares_attributes() {
-            self.check_indeterminate(None, &facts, context)?;
-        }
-
-        if !self.rules.scopes.is_empty()
-            && let Some(rule) = self.rule_for(&facts, context)?
+        if self.slots.declares_attributes()
+            || !self.rules.scopes.is_empty()
+            || self.slots.address.is_some()
         {
-            resolved.rule = Some(rule);
-            resolved.unmatched = false;
-            return Ok(());
-        }
-
-        if let Some(slot) = self.slots.address {
-            self.limits.check_address(slot, &facts, context)?;
+            cold_path();
+            resolved.rule = self.screen(&facts, context)?;
+            if resolved.rule.is_some() {
+                resolved.unmatched = false;
+                return Ok(());
+            }
         }
 
         let steps = plans.steps(self.limits.id, &self.limits, &facts, context.calendar, calendars);
@@ -179,12 +179,31 @@ impl Handle {
         }
 
         if self.limits.has_chains() {
+            cold_path();
             let request_charges =
                 RequestCharges { count: charges.len() - resolved.charges_at, charges, limits };
             resolved.has_zero_cost |=
                 self.limits.append_links(&facts, context, &mut cache, request_charges)?;
         }
         Ok(())
+    }
+
+    /// Returns the rule that decides the request, if there is one. Fails if the request lacks a usable
+    /// value that a rule or an enforced limit needs.
+    #[inline(never)]
+    fn screen(
+        &self,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+    ) -> Result<Option<u16>, ResolveError> {
+        if self.slots.declares_attributes() {
+            self.check_indeterminate(None, facts, context)?;
+        }
+        let rule = self.rule_for(facts, context)?;
+        if let (None, Some(slot)) = (rule, self.slots.address) {
+            self.limits.check_address(slot, facts, context)?;
+        }
+        Ok(rule)
     }
 
     /// Like [`Self::resolve`], but charges the limits in `named` regardless of their scopes.
@@ -526,6 +545,7 @@ impl Handle {
 
 /// Appends the charge of a check on the limit at `index`, which the plan could not prepare. Returns
 /// whether the request has a charge there, and records in `resolved` why not.
+#[cold]
 #[inline(never)]
 fn append_computed(
     limit: &Limit,

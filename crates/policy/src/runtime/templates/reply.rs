@@ -2,6 +2,7 @@
 
 use tollkeeper_engine::decision::Verdict;
 
+use crate::maxima::VALUE_BYTES_MAX;
 use crate::text::field::{Field, TimeFormat};
 use crate::text::keywords::{BodyType, Pick};
 
@@ -24,6 +25,8 @@ pub(crate) struct ReplyTemplates {
     /// The result of [`Self::compile`]: the headers to send, by whether the request is denied and
     /// whether a limit warns.
     pub(crate) layouts: [[Box<[CompiledHeader]>; 2]; 2],
+    /// The index and value of each header of an allow, if all are such numbers, as in most presets.
+    pub(crate) allow_numbers: Option<Box<[(usize, BindingNumber)]>>,
     pub(crate) has_warnings: bool,
     /// Whether a template shows an attribute or the tier.
     pub(crate) shows_request: bool,
@@ -42,10 +45,32 @@ pub(crate) struct CompiledHeader {
 pub(crate) enum HeaderValue {
     Integer(ShownLimit, Field),
     RetryAfter(TimeFormat),
+    /// Literal text, which was validated when the policy loaded.
+    Constant(Box<str>),
     Text(Template),
 }
 
+/// One of the usual numbers of the binding limit.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum BindingNumber {
+    Limit,
+    Remaining,
+    ResetSeconds,
+    ResetEpoch,
+}
+
 impl HeaderValue {
+    fn as_binding_number(&self) -> Option<BindingNumber> {
+        let Self::Integer(ShownLimit::Binding, field) = self else { return None };
+        match field {
+            Field::Limit => Some(BindingNumber::Limit),
+            Field::Remaining => Some(BindingNumber::Remaining),
+            Field::Reset(TimeFormat::Seconds) => Some(BindingNumber::ResetSeconds),
+            Field::Reset(TimeFormat::Epoch) => Some(BindingNumber::ResetEpoch),
+            _ => None,
+        }
+    }
+
     fn new(template: &Template) -> Self {
         if let [TemplatePart::Value { placeholder, .. }] = template.parts[..] {
             match placeholder {
@@ -58,7 +83,10 @@ impl HeaderValue {
                 _ => {}
             }
         }
-        Self::Text(template.clone())
+        match template.as_text() {
+            Some(text) if text.len() <= VALUE_BYTES_MAX => Self::Constant(text.into()),
+            _ => Self::Text(template.clone()),
+        }
     }
 }
 
@@ -137,8 +165,31 @@ impl ReplyHeader {
 }
 
 impl ReplyTemplates {
+    pub(crate) fn new(
+        headers: Vec<ReplyHeader>,
+        sources: Vec<LimitCandidates>,
+        texts: Vec<DenialTemplates>,
+        bodies: DenialTemplates,
+        body_type: BodyType,
+    ) -> Self {
+        let mut reply = Self {
+            content_type: headers.iter().position(ReplyHeader::is_content_type),
+            headers,
+            sources,
+            texts,
+            bodies,
+            body_type,
+            layouts: Default::default(),
+            allow_numbers: None,
+            has_warnings: false,
+            shows_request: false,
+        };
+        reply.compile();
+        reply
+    }
+
     /// Derives from the templates what every reply would otherwise have to work out.
-    pub(crate) fn compile(&mut self) {
+    fn compile(&mut self) {
         let layout = |verdict, warns| {
             let headers = self.headers.iter().enumerate().filter_map(|(index, header)| {
                 let value = HeaderValue::new(header.template_for(verdict, warns)?);
@@ -149,6 +200,10 @@ impl ReplyTemplates {
         self.layouts = [Verdict::Allow, Verdict::Deny]
             .map(|verdict| [false, true].map(|warns| layout(verdict, warns)));
         self.has_warnings = self.headers.iter().any(|header| header.warned.is_some());
+        let numbers = self.layouts[0][0]
+            .iter()
+            .map(|header| Some((header.index, header.value.as_binding_number()?)));
+        self.allow_numbers = if self.has_warnings { None } else { numbers.collect() };
         self.shows_request = self.shows_tier() || self.attributes().next().is_some();
     }
 

@@ -6,7 +6,7 @@
 //! know.
 //!
 //! The check path has two hooks: [`BeforeSubmit`] while it builds a command batch for the log, and
-//! [`after_outcome`] once a request is decided.
+//! [`complete_totals`] once a request is decided.
 //!
 //! | module | purpose |
 //! | --- | --- |
@@ -43,4 +43,4 @@ pub(super) mod removal;
 pub(super) use before_submit::BeforeSubmit;
 pub(super) use gap_time::{GapTime, estimate_calendar};
 pub(super) use provisional_times::{DatedTotal, ProvisionalTimes};
-pub(super) use totals::after_outcome;
+pub(super) use totals::complete_totals;

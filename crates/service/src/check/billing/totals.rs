@@ -1,16 +1,18 @@
 //! Completes the [totals](tollkeeper_engine::billing::totals) of a decided request with missing
 //! names and gaps.
 
+use core::ops::Range;
+
 use tollkeeper_engine::batch::Outcome;
 use tollkeeper_engine::billing::BillingCommand;
 use tollkeeper_engine::billing::totals::TotalsEvent;
 use tollkeeper_engine::chain::is_all_blocked;
-use tollkeeper_engine::charge::{Charge, Effect};
+use tollkeeper_engine::charge::{Charge, ChargeOn, Effect};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
 use tollkeeper_engine::growth_budget::GrowthBudget;
-use tollkeeper_policy::Scratch;
+use tollkeeper_policy::{Handle, Scratch};
 
-use crate::check::request::{ItemView, WithRequest};
+use crate::check::request::{ItemView, Requests, WithRequest};
 use crate::{LoadedPolicy, Service};
 
 use super::mode_gaps::{
@@ -19,19 +21,68 @@ use super::mode_gaps::{
 };
 use super::names::{Namer, emit_missing_names, unnamed_charges};
 
-/// Records the names and gaps that applying the command could not record. Call it after each
-/// outcome while totals are in use.
+/// Records the names and gaps that applying the finished requests at `indexes` could not record. Call
+/// it while totals are in use.
 #[inline(never)]
-pub(in crate::check) fn after_outcome(
+pub(in crate::check) fn complete_totals(
+    service: &Service,
+    scratch: &mut Scratch,
+    requests: &Requests,
+    indexes: Range<usize>,
+    loaded: &LoadedPolicy,
+) {
+    for (item, outcome) in requests.finished(indexes) {
+        if let Some(handle) = item.handle(loaded)
+            && handle.limits().has_totals()
+            && !is_complete(service, item, outcome, handle)
+        {
+            complete_request(service, scratch, item, handle, outcome, loaded);
+        }
+    }
+}
+
+/// Returns `true` for an ordinary check whose totals have names and miss nothing. `false` is
+/// inconclusive.
+#[inline(always)]
+fn is_complete(service: &Service, item: ItemView<'_>, outcome: usize, handle: &Handle) -> bool {
+    let is_billed =
+        item.resolved().is_some_and(|resolved| !resolved.is_unbilled && !resolved.is_unbillable);
+    if !is_billed || item.part_count() != 1 {
+        return false;
+    }
+
+    let (charges, readings) = (item.charges(), item.readings_at(outcome));
+    for (position, index) in item.limits().iter().enumerate() {
+        let limit = handle.limits().get(usize::from(*index));
+        let (Some(charge), Some(reading), Some(limit)) =
+            (charges.get(position), readings.get(position), limit)
+        else {
+            return false;
+        };
+        // In a cluster, a missing name has followed in the same command batch.
+        let needs_name = limit.retention.keep.is_some() && !service.is_in_cluster();
+        if !matches!(charge.on, ChargeOn::Allow)
+            || is_shadow_overrun(charge, reading)
+            || needs_name && !service.state.totals().is_named(charge.key, limit.keys.shown_parts)
+        {
+            return false;
+        }
+    }
+    true
+}
+
+#[cold]
+#[inline(never)]
+fn complete_request(
     service: &Service,
     scratch: &mut Scratch,
     item: ItemView<'_>,
+    handle: &Handle,
     outcome: usize,
     loaded: &LoadedPolicy,
 ) {
     let totals = service.state.totals();
-    let Some(handle) = item.handle(loaded) else { return };
-    if !handle.limits().has_totals() || !item.is_charging() {
+    if !item.is_charging() {
         return;
     }
 

@@ -3,6 +3,7 @@
 //! A [`Handle`] gives each attribute a position, called a *slot*. The values of a request are stored
 //! as [`PackedValues`], in one buffer that all items share.
 
+use core::hint::cold_path;
 use core::ops::Range;
 
 use tollkeeper_policy::maxima::SLOTS_MAX;
@@ -69,7 +70,7 @@ pub struct PackedValues<'a> {
 
 const LONG_VALUE: u16 = u16::MAX;
 
-const _: () = assert!(SLOTS_MAX <= u32::BITS as usize);
+const _: () = assert!(SLOTS_MAX == u32::BITS as usize);
 
 /// Most handles have at most this many slots, and can use a small array.
 const INLINE_SLOTS: usize = 4;
@@ -79,22 +80,30 @@ impl<'a> PackedValues<'a> {
     #[inline(always)]
     pub fn with_slots<R>(self, f: impl FnOnce(&[Option<&'a [u8]>]) -> R) -> R {
         let (mut few, mut all);
-        let values: &mut [_] = if self.presence >> INLINE_SLOTS == 0 {
+        let values: &[_] = if self.presence >> INLINE_SLOTS == 0 {
             few = [None; INLINE_SLOTS];
-            &mut few
+            self.unpack(&mut few)
         } else {
+            cold_path();
             all = [None; SLOTS_MAX];
-            &mut all
+            self.unpack(&mut all[..(u32::BITS - self.presence.leading_zeros()) as usize])
         };
-
-        let Self { mut presence, mut bytes } = self;
-        while presence != 0
-            && let Some(value) = values.get_mut(presence.trailing_zeros() as usize)
-        {
-            *value = take_value(&mut bytes);
-            presence &= presence - 1;
-        }
         f(values)
+    }
+
+    #[inline(always)]
+    fn unpack<'v>(self, values: &'v mut [Option<&'a [u8]>]) -> &'v [Option<&'a [u8]>] {
+        let Self { presence, mut bytes } = self;
+        for (slot, value) in values.iter_mut().enumerate() {
+            if presence >> slot & 1 == 1 {
+                let Some(taken) = take_value(&mut bytes) else {
+                    cold_path();
+                    break;
+                };
+                *value = Some(taken);
+            }
+        }
+        values
     }
 }
 
@@ -103,6 +112,7 @@ fn take_value<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let (length, rest) = bytes.split_first_chunk()?;
     let (length, rest) = match u16::from_le_bytes(*length) {
         LONG_VALUE => {
+            cold_path();
             rest.split_first_chunk().map(|(length, rest)| (u32::from_le_bytes(*length), rest))?
         }
         length => (length.into(), rest),
@@ -220,6 +230,7 @@ impl Inputs {
         costs: &[u64],
     ) -> usize {
         if handle.slots().declares_attributes() {
+            cold_path();
             return values
                 .with_slots(|values| self.store(handle, &Request { values, costs }, None));
         }

@@ -280,6 +280,15 @@ impl Item {
         self.stage = ItemStage::Rejected(error);
     }
 
+    /// Records that the item is invalid under the policy.
+    #[cold]
+    pub(super) fn reject_unresolved(&mut self, error: CheckError) {
+        self.reject(error);
+        if let Operation::Check { resolved, .. } = &mut self.operation {
+            *resolved = None;
+        }
+    }
+
     /// Records that local fallback is about to decide the item, which happens at most once.
     pub(in crate::check) fn begin_local_decision(&mut self, cause: CheckError) {
         self.fallback_cause = Some(cause);
@@ -320,6 +329,21 @@ impl Item {
         &self.stage
     }
 
+    /// Returns the index of a finished item's outcome.
+    #[inline(always)]
+    pub(in crate::check) fn counted_outcome(&self) -> Option<usize> {
+        if let ItemStage::Counted(outcome) = self.stage { Some(outcome) } else { None }
+    }
+
+    /// Returns whether the item is a check that has yet to be resolved.
+    #[inline(always)]
+    pub(super) fn is_unresolved_check(&self) -> bool {
+        matches!(
+            (&self.stage, &self.operation),
+            (ItemStage::New, Operation::Check { resolved: None, .. })
+        )
+    }
+
     #[inline]
     pub(in crate::check) fn operation(&self) -> &Operation {
         &self.operation
@@ -347,6 +371,20 @@ impl Item {
         }
     }
 
+    /// Returns the intent of a new check that the policy's limits decide and charge, and `None` for any
+    /// other item.
+    #[inline(always)]
+    pub(super) fn new_ordinary_check(&self) -> Option<&Intent> {
+        match (&self.stage, &self.operation) {
+            (ItemStage::New, Operation::Check { resolved: Some(resolved), intent, .. })
+                if resolved.rule.is_none() && intent.charges() && !self.has_step() =>
+            {
+                Some(intent)
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the item's idempotency key.
     pub fn id(&self) -> Option<RequestId> {
         self.command().id()
@@ -356,6 +394,11 @@ impl Item {
     #[inline]
     pub fn is_check(&self) -> bool {
         matches!(self.operation, Operation::Check { .. } | Operation::CheckInline(_))
+    }
+
+    #[inline]
+    pub(in crate::check) fn is_new_check(&self) -> bool {
+        matches!((&self.stage, &self.operation), (ItemStage::New, Operation::Check { .. }))
     }
 
     /// Returns `false` for a peek at a policy's limits.
@@ -474,7 +517,7 @@ impl Item {
 
     /// Returns whether local fallback has tried to decide the item.
     #[inline]
-    pub(in crate::check) fn has_fallen_back(&self) -> bool {
+    pub fn has_fallen_back(&self) -> bool {
         self.fallback_cause.is_some()
     }
 

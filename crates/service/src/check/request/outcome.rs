@@ -1,19 +1,23 @@
 //! Records the outcomes of items, and presents them to frontends.
 
-use tollkeeper_engine::batch::{self, AppliedBatch, CommandDetails, SubmitError};
-use tollkeeper_engine::charge::Amend;
+use core::hint::cold_path;
+use core::ops::Range;
+
+use tollkeeper_engine::batch::{self, AppliedBatch, CommandDetails, Outcomes, SubmitError};
+use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict, binding_index};
 use tollkeeper_engine::local::LocalAdmission;
 use tollkeeper_engine::quota::QuotaError;
 use tollkeeper_engine::reservation::Receipt;
+use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::{Nanos, Now};
 use tollkeeper_engine::timed_block;
-use tollkeeper_policy::{ReplyWriter, Requester, RuleEffect, Scratch, WhenUnavailable};
+use tollkeeper_policy::{Handle, ReplyWriter, Requester, RuleEffect, Scratch, WhenUnavailable};
 
 use crate::operator::change_queue::NotSaved;
 use crate::{CheckError, LoadedPolicy};
 
-use super::{AppliedBatchRange, Item, ItemStage, ItemView, Operation, Requests};
+use super::{AppliedBatchRange, Intent, Item, ItemStage, ItemView, Operation, Requests};
 
 /// The result of one item.
 #[derive(Clone, Copy, Debug)]
@@ -97,8 +101,10 @@ impl<'a> ItemView<'a> {
         let ItemStage::Counted(outcome) = *self.stage() else {
             return None;
         };
-        let batches = &self.requests.submission.applied;
-        let logged = batches.iter().find(|logged| logged.outcomes.contains(&outcome))?;
+        let logged = match &self.requests.submission.applied[..] {
+            [] => return None,
+            batches => batches.iter().find(|logged| logged.outcomes.contains(&outcome))?,
+        };
         let position = logged.start.position + (outcome - logged.outcomes.start) as u32;
         Some(LogPosition { position, ..logged.start })
     }
@@ -110,7 +116,8 @@ impl<'a> ItemView<'a> {
         {
             return self.decided(decision, self.requests.outcomes.readings(outcome));
         }
-        self.uncommon_outcome()
+        cold_path();
+        self.requests.item(self.index).uncommon_outcome()
     }
 
     #[inline(always)]
@@ -123,6 +130,12 @@ impl<'a> ItemView<'a> {
     #[inline(always)]
     pub(in crate::check) fn engine_outcome(self, outcome: usize) -> &'a batch::Outcome {
         &self.requests.outcomes.list[outcome]
+    }
+
+    /// Returns the readings of the outcome at an index that the item's stage has named.
+    #[inline(always)]
+    pub(in crate::check) fn readings_at(self, outcome: usize) -> &'a [Reading] {
+        self.requests.outcomes.readings(outcome)
     }
 
     #[inline(never)]
@@ -237,7 +250,25 @@ impl<'a> ItemView<'a> {
         limits: &[u16],
         out: &mut impl ReplyWriter,
     ) -> Option<()> {
-        let (handle, resolved) = (self.handle(loaded)?, self.resolved()?);
+        let handle = self.handle(loaded)?;
+        if handle.try_render_numbers(decision, readings, out).is_some() {
+            return Some(());
+        }
+        cold_path();
+        self.render_templates(handle, loaded, decision, readings, limits, out)
+    }
+
+    #[inline(never)]
+    fn render_templates(
+        self,
+        handle: &Handle,
+        loaded: &LoadedPolicy,
+        decision: &Decision,
+        readings: &[Reading],
+        limits: &[u16],
+        out: &mut impl ReplyWriter,
+    ) -> Option<()> {
+        let resolved = self.resolved()?;
         let part = handle.reply_shows_request().then(|| self.binding_part(decision.binding));
         self.requests.inputs.with_request_or_empty(
             part.flatten(),
@@ -288,6 +319,61 @@ impl Requests {
         self.outcomes.push_applied(outcome, details);
         self.items[index].set_outcome(number);
         number
+    }
+
+    /// Passes the ordinary checks from `indexes.start` on to `apply`, until one gets no new decision.
+    /// `apply` appends an outcome and returns whether it is such a decision, or returns `None`.
+    #[inline(always)]
+    pub(crate) fn apply_checks(
+        &mut self,
+        indexes: Range<usize>,
+        mut apply: impl FnMut(&Item, Option<&RequestId>, &[Charge], &mut Outcomes) -> Option<bool>,
+    ) {
+        let Self { items, charges, outcomes, .. } = self;
+        for item in &mut items[indexes] {
+            let Some(intent) = item.new_ordinary_check() else { break };
+            let id = if let Intent::ChargeOnce(id) = intent { Some(id) } else { None };
+            let outcome = outcomes.list.len();
+            let Some(is_decided) = apply(item, id, &charges[item.charges.clone()], outcomes) else {
+                break;
+            };
+            item.set_outcome(outcome);
+            if !is_decided {
+                break;
+            }
+        }
+    }
+
+    /// Finishes the items from `indexes.start` on that have an outcome other than a refusal. Returns
+    /// their indexes, and whether any of them costs nothing on some limit.
+    #[inline(always)]
+    pub(crate) fn finish_applied(&mut self, indexes: Range<usize>) -> (Range<usize>, bool) {
+        let (mut finished, mut has_zero_cost) = (indexes.start..indexes.start, false);
+        for item in &mut self.items[indexes] {
+            let ItemStage::Applied(outcome) = *item.stage() else { break };
+            if let batch::Outcome::Refused(_) = self.outcomes.list[outcome] {
+                break;
+            }
+            item.finish(outcome);
+            has_zero_cost |= item.resolved().is_some_and(|resolved| resolved.has_zero_cost);
+            finished.end += 1;
+        }
+        (finished, has_zero_cost)
+    }
+
+    /// Returns the finished items at the start of `indexes`, each with the index of its outcome.
+    #[inline(always)]
+    pub(crate) fn finished(
+        &self,
+        indexes: Range<usize>,
+    ) -> impl Iterator<Item = (ItemView<'_>, usize)> {
+        let items = self.items[indexes.clone()].iter().zip(indexes.start..);
+        items.map_while(
+            #[inline(always)]
+            |(item, index)| {
+                Some((ItemView { requests: self, item, index }, item.counted_outcome()?))
+            },
+        )
     }
 
     #[inline(always)]
@@ -355,7 +441,6 @@ impl Requests {
             };
             item.reject(CheckError::Undecided(cause));
         }
-        self.end_deadline_run();
         self.end_probe();
     }
 
@@ -368,6 +453,7 @@ impl Requests {
         outcome: usize,
     ) {
         if let Operation::Check { resolved: Some(resolved), .. } = &self.items[index].operation
+            && resolved.has_zero_cost
             && let Some(handle) = self.item(index).handle(loaded)
             && let Some((decision, readings)) = self.outcomes.decision_mut(outcome)
         {
@@ -377,6 +463,11 @@ impl Requests {
                 readings,
             );
         }
+    }
+
+    #[inline(always)]
+    pub(crate) fn has_any_fallback_charges(&self) -> bool {
+        !self.fallback_charges.is_empty()
     }
 
     /// Returns whether the outcome at this index is a decision that does not allow its request.

@@ -1,4 +1,4 @@
-//! Resolves an item into [charges](tollkeeper_engine::charge::Charge): the policy determines which
+//! Resolves an item into [charges](Charge): the policy determines which
 //! limits apply, which counter of each is used, and what the item costs.
 //!
 //! # Policy changes
@@ -8,9 +8,11 @@
 //! are stored by position, so this works only if the item's [`Handle`] has kept its
 //! [layout](Handle::layout). Otherwise the client gets [`CheckError::StaleHandle`].
 
+use core::hint::cold_path;
 use core::ops::Range;
 
 use tollkeeper_engine::chain;
+use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::delay::MaxDelay;
 use tollkeeper_engine::table::Pinned;
 use tollkeeper_engine::time::Now;
@@ -45,60 +47,100 @@ impl Requests {
         index: usize,
         loaded: &LoadedPolicy,
         scratch: &mut Scratch,
-        now: impl FnOnce() -> Now,
+        now: &dyn Fn() -> Now,
     ) -> Result<(), CheckError> {
+        self.resolve_from(index..index + 1, loaded, scratch, now);
+        let item = &self.items[index];
+        match *item.stage() {
+            ItemStage::Rejected(error) if !item.parts().is_empty() => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Resolves all checks that are not yet resolved. An invalid check stores its error.
+    #[inline(always)]
+    pub(crate) fn resolve_checks(
+        &mut self,
+        loaded: &LoadedPolicy,
+        scratch: &mut Scratch,
+        now: &dyn Fn() -> Now,
+    ) {
+        let mut index = 0;
+        while let Some(item) = self.items.get(index) {
+            index = match item.is_unresolved_check() {
+                true => self.resolve_from(index..self.len(), loaded, scratch, now),
+                false => index + 1,
+            };
+        }
+    }
+
+    /// Resolves the first item of `indexes`, and any that follow and share its work. Returns the index
+    /// of the next item.
+    #[inline(always)]
+    fn resolve_from(
+        &mut self,
+        indexes: Range<usize>,
+        loaded: &LoadedPolicy,
+        scratch: &mut Scratch,
+        now: &dyn Fn() -> Now,
+    ) -> usize {
+        let index = indexes.start;
         let item = &self.items[index];
         let is_check = match item.operation {
             Operation::Check { .. } => true,
             Operation::Amend { .. } => false,
-            _ => return Ok(()),
+            _ => return index + 1,
         };
         let Some(handle) = loaded.policy.handle(item.handle) else {
             // Not expected: the frontend found the handle in this policy, or in one with the same
             // layout.
-            return self.reject(index, CheckError::StaleHandle(item.handle));
+            let error = CheckError::StaleHandle(item.handle);
+            self.items[index].reject_unresolved(error);
+            return index + 1;
         };
 
         let context = &loaded.context(self.calendar_time_for(handle, loaded, now));
-        if !is_check {
-            let resolved = self.resolve_amendment(index, handle, context, scratch);
-            return resolved.or_else(|error| self.reject(index, error));
+        let resolved = if is_check {
+            let count = self.resolve_run(indexes, handle, context, scratch);
+            if count > 0 {
+                return index + count;
+            }
+            self.resolve_any_check(index, handle, context, scratch).map_err(CheckError::Resolve)
+        } else {
+            self.resolve_amendment(index, handle, context, scratch)
+        };
+        if let Err(error) = resolved {
+            self.items[index].reject_unresolved(error);
         }
-        match self.resolve_check(index, handle, context, scratch) {
-            Ok(()) => Ok(()),
-            Err(error) => self.reject(index, CheckError::Resolve(error)),
-        }
+        index + 1
     }
 
-    #[cold]
-    fn reject(&mut self, index: usize, error: CheckError) -> Result<(), CheckError> {
-        let item = &mut self.items[index];
-        item.reject(error);
-        if let Operation::Check { resolved, .. } = &mut item.operation {
-            *resolved = None;
-        }
-        Err(error)
-    }
-
-    #[inline(always)]
-    fn resolve_check(
+    /// Resolves the ordinary checks of `handle` at the start of `indexes`, and returns their number. An
+    /// ordinary check is one request against all limits that apply.
+    #[inline(never)]
+    fn resolve_run(
         &mut self,
-        index: usize,
+        indexes: Range<usize>,
         handle: &Handle,
         context: &Context<'_>,
         scratch: &mut Scratch,
-    ) -> Result<(), ResolveError> {
+    ) -> usize {
         let Self { items, inputs, charges, limits, .. } = self;
-        let item = &mut items[index];
-        let has_extras = item.has_step() || handle.limits().has_delays();
-        item.charges = charges.len()..charges.len();
+        let has_extras = handle.limits().has_chains() || handle.limits().has_delays();
+        let mut count = 0;
+        for item in &mut items[indexes] {
+            if !item.is_unresolved_check() || item.handle != handle.number() || item.has_step() {
+                break;
+            }
+            let Operation::Check { parts, resolved, .. } = &mut item.operation else { break };
+            let Some(part) = inputs.parts.get_mut(parts.start) else { break };
+            if parts.end != parts.start + 1 || part.picked.is_some() || part.rate.is_some() {
+                break;
+            }
 
-        if let Operation::Check { parts, resolved, .. } = &mut item.operation
-            && let [part] = &mut inputs.parts[parts.clone()]
-            && part.picked.is_none()
-            && part.rate.is_none()
-        {
-            let costs = &inputs.costs[part.costs.clone()];
+            count += 1;
+            item.charges.start = charges.len();
+            let costs = if part.costs.is_empty() { &[] } else { &inputs.costs[part.costs.clone()] };
             let found = part.values(&inputs.text).with_slots(
                 #[inline(always)]
                 |values| {
@@ -106,34 +148,45 @@ impl Requests {
                     handle.resolve_into(&request, context, scratch, charges, limits, resolved)
                 },
             );
-            part.resolved = Some(found.copied());
-            let found = found?;
-            if handle.limits().has_chains() {
-                chain::renumber(&mut charges[found.charges()], 0);
+            item.charges.end = charges.len();
+            match found {
+                Ok(found) => part.resolved = Some(Ok(*found)),
+                Err(error) => {
+                    part.resolved = Some(Err(error));
+                    item.reject_unresolved(CheckError::Resolve(error));
+                    continue;
+                }
             }
-        } else {
-            self.resolve_together(index, handle, context, scratch)?;
+            if has_extras {
+                cold_path();
+                if handle.limits().has_chains() {
+                    chain::renumber(&mut charges[item.charges.clone()], 0);
+                }
+                apply_delays(item, handle, charges, limits);
+            }
         }
-
-        self.items[index].charges.end = self.charges.len();
-        if has_extras {
-            self.complete_check(index, handle, context);
-        }
-        Ok(())
+        count
     }
 
-    /// Prices a resolved reservation, or lets the limits of a resolved check delay it.
     #[inline(never)]
-    fn complete_check(&mut self, index: usize, handle: &Handle, context: &Context<'_>) {
+    fn resolve_any_check(
+        &mut self,
+        index: usize,
+        handle: &Handle,
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+    ) -> Result<(), ResolveError> {
+        self.items[index].charges = self.charges.len()..self.charges.len();
+        self.resolve_together(index, handle, context, scratch)?;
+
         let item = &self.items[index];
-        let Some(&resolved) = item.resolved() else { return };
-        if let Some(step) = item.step {
-            self.complete_reservation(handle, step, item.parts(), resolved, context);
-        } else if item.max_delay() != MaxDelay::NONE {
-            let (charges, limits) =
-                (&mut self.charges[resolved.charges()], &self.limits[resolved.limits()]);
-            handle.limits().apply_delays(item.max_delay().duration(), charges, limits);
+        match (item.step, item.resolved()) {
+            (Some(step), Some(&resolved)) => {
+                self.complete_reservation(handle, step, item.parts(), resolved, context);
+            }
+            _ => apply_delays(item, handle, &mut self.charges, &self.limits),
         }
+        Ok(())
     }
 
     /// Resolves an amendment like a check, and then selects the charges that it changes.
@@ -171,7 +224,7 @@ impl Requests {
         &mut self,
         handle: &Handle,
         loaded: &LoadedPolicy,
-        now: impl FnOnce() -> Now,
+        now: &dyn Fn() -> Now,
     ) -> Now {
         match self.calendar_time {
             Some(time) => time,
@@ -215,7 +268,6 @@ impl Requests {
 
     /// Resolves a check that has several parts, named limits or its own rate. The parts are resolved
     /// in order, so that their charges are contiguous, up to the first invalid part.
-    #[inline(never)]
     fn resolve_together(
         &mut self,
         index: usize,
@@ -326,7 +378,7 @@ impl Requests {
             if has_same_layout(item, before, after) {
                 self.items[index].requeue();
                 // An error is stored in the item.
-                let _ = self.resolve(index, after, &mut scratch, || now);
+                let _ = self.resolve(index, after, &mut scratch, &|| now);
             } else {
                 let error = CheckError::StaleHandle(item.handle);
                 self.items[index].reject(error);
@@ -354,6 +406,17 @@ impl Requests {
                 item.stage(),
                 ItemStage::Applied(_) | ItemStage::Counted(_) | ItemStage::Rejected(_)
             )
+    }
+}
+
+/// Lets the limits of a resolved check delay it, if its caller can wait.
+fn apply_delays(item: &Item, handle: &Handle, charges: &mut [Charge], limits: &[u16]) {
+    if let Some(resolved) = item.resolved()
+        && handle.limits().has_delays()
+        && item.max_delay() != MaxDelay::NONE
+    {
+        let (charges, limits) = (&mut charges[resolved.charges()], &limits[resolved.limits()]);
+        handle.limits().apply_delays(item.max_delay().duration(), charges, limits);
     }
 }
 

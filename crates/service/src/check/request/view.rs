@@ -187,6 +187,7 @@ impl<'a> ItemView<'a> {
         }
     }
 
+    #[inline]
     pub(in crate::check) fn part_count(self) -> usize {
         self.item.parts().len()
     }
