@@ -6,7 +6,7 @@
 //! | --- | --- | --- |
 //! | `pool` | 1 and 50 connections, each with one request in flight | `echo`; Tollkeeper: `node`, `node-increx`, `node-unix`, `cluster`, `spread`, `cluster-increx`, `early`, `early-lua`, `memory`, `memory-unix`; Redis: `increx`, `increx-unix`, `increx-replicas`, `increx-replicas-unix`, `increx-wait`, `increx-fsync`, `cell`; Lua: `replicas` |
 //! | `curve` | The same 50 connections at increasing rates | `node`, `cluster`, `increx-replicas`, `increx-fsync` |
-//! | `pipeline` | 128 requests in flight on each connection | `cluster-client`, `cluster-kept`, `client`, `bucket`, `fixed`, `sliding`, `node`, `cluster-bucket`, `ping`, `increx`, `increx-replicas`, `cell` |
+//! | `pipeline` | 128 requests in flight on each connection | `cluster-client`, `cluster-kept`, `client`, `bucket`, `fixed`, `sliding`, `node`, `cluster-bucket`, `ping`, `job`, `job-replicas`, `increx`, `increx-replicas`, `cell` |
 //!
 //! Some rows run only if `--rows` names them: `policy` and `cluster-os` for Tollkeeper, and
 //! `valkey`, `wait` and `wait-fsync` for Lua.
@@ -14,6 +14,9 @@
 //! `INCREX` requires Redis 8.8, which is found through `REDIS8` or on the `PATH`. `INCREX` counts a
 //! fixed window, which can admit twice the quota around a window boundary. The other rows of `pool`
 //! use a bucket.
+//!
+//! In `job` and `job-replicas`, the same Redis runs `job.lua`, which does the work of the rows
+//! `client` and `cluster-client`.
 //!
 //! All rows are measured with the same client. Rows are interleaved, and get fresh servers in every
 //! round. The benchmark fails if any check is denied, returns an error or fails open.
@@ -47,6 +50,7 @@ mod running;
 mod stats;
 
 mod echo;
+mod job;
 mod resp;
 mod valkey;
 
@@ -132,7 +136,7 @@ fn all_rows<'a>(
     match native {
         Some(redis) => all.extend(rows::native(redis)),
         None => println!(
-            "SKIPPED the rows of Redis' `INCREX`: no server on the PATH has it. Install \
+            "SKIPPED the rows of Redis 8.8: no server on the PATH has `INCREX`. Install \
              redis-server 8.8 from conda-forge, and name its program in REDIS8."
         ),
     }

@@ -8,30 +8,39 @@ use std::time::Duration;
 use tollkeeper::load::{LoadPlan, StopCondition};
 
 use crate::common;
-use crate::rows::Row;
+use crate::rows::{Row, Workload};
 use crate::running::Running;
 use crate::stats::{Ratio, Sample, Stats, medians, print_table};
 
 pub(crate) const ROWS: &[&str] = &[
     "cluster-client",
     "cluster-kept",
+    "job-replicas",
+    "increx-replicas",
     "client",
+    "job",
+    "increx",
     "bucket",
     "fixed",
     "sliding",
     "node",
     "ping",
-    "increx",
     "cluster-bucket",
-    "increx-replicas",
     "valkey",
     "cell",
 ];
 
-/// The checks of our client libraries, and the Redis setups that they compare with. The README
-/// quotes these rows.
-const HEADLINE: &[&str] =
-    &["cluster-client", "cluster-kept", "increx-replicas", "client", "increx"];
+/// The checks of our client libraries, the same job on Redis, and `INCREX` as a second baseline
+/// that does less work. The README quotes these rows.
+const HEADLINE: &[&str] = &[
+    "cluster-client",
+    "cluster-kept",
+    "job-replicas",
+    "increx-replicas",
+    "client",
+    "job",
+    "increx",
+];
 
 const KEYS: u64 = 1_000_000;
 
@@ -52,6 +61,8 @@ const CPU: &str = "CPU per check (ns)";
 const FRESH: &str = "CPU per check on a fresh server (ns)";
 
 const RATIOS: &[Ratio] = &[
+    ("One node vs. standalone Redis, the same job", CPU, "client", "job"),
+    ("Raft log vs. two replicas, the same job", CPU, "cluster-client", "job-replicas"),
     ("One token bucket vs. `PING`", CPU, "bucket", "ping"),
     ("One token bucket vs. `PING`, on a fresh server", FRESH, "bucket", "ping"),
     ("Two fixed windows vs. one token bucket", CPU, "fixed", "bucket"),
@@ -66,7 +77,7 @@ pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
         ..common::checks(&[], IN_FLIGHT, keys)
     };
     let warm_up = StopCondition::Requests(WARM_UP_CHECKS_PER_KEY * keys);
-    let is_quick = row.is_tollkeeper() || row.id == "ping";
+    let is_quick = row.is_tollkeeper() || row.id == "ping" || HEADLINE.contains(&row.id);
     let (_, fresh) = running.send(load(if is_quick { warm_up } else { WARM_UP_OF_VALKEY }));
     let (report, micros) = running.send(load(StopCondition::Elapsed(span)));
     let fresh = is_quick.then(|| (FRESH.into(), fresh * 1e3));
@@ -83,7 +94,14 @@ pub(crate) fn print(stats: &Stats<'_>) {
     ] {
         let rows =
             stats.rows().filter(|measured| HEADLINE.contains(&measured.row.id) == is_headline);
-        print_table(title, &columns, rows.map(|row| medians(row, &columns)));
+        let lines = rows.map(|measured| {
+            let mut line = medians(measured, &columns);
+            if measured.row.workload == Workload::Increx {
+                line[0] += ", one counter with `INCREX`";
+            }
+            line
+        });
+        print_table(title, &columns, lines);
     }
     stats.print_ratios("CPU ratios with pipelining", RATIOS);
     stats.print_against(&[CPU, FRESH]);

@@ -100,7 +100,7 @@ impl LoadProtocol for Check {
     }
 }
 
-fn not_allowed(reply: &[u8]) -> io::Error {
+pub(crate) fn not_allowed(reply: &[u8]) -> io::Error {
     let reply = reply[..reply.len().min(200)].escape_ascii();
     io::Error::other(format!("a check was not allowed: {reply}"))
 }

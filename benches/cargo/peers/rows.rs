@@ -40,6 +40,8 @@ pub(crate) enum Workload {
     Binary(&'static str),
     /// A check of this method and path, as the client libraries send it.
     Client(&'static str),
+    /// The work of `Client("GET /")`, in a Lua script.
+    Job,
 }
 
 #[derive(Clone, Copy)]
@@ -251,13 +253,15 @@ pub(crate) fn scripted<'a>(valkey: &'a Valkey, cell: Option<&'a str>) -> Vec<Row
     rows_of(&valkey.name, lines.into_iter().chain(cell))
 }
 
-/// The rows of Redis' own limiter.
+/// The rows of Redis' own limiter, and of the script that shares a table with them.
 pub(crate) fn native<'a>(valkey: &'a Valkey) -> Vec<Row<'a>> {
-    use Workload::{Increx, IncrexAndWait};
+    use Workload::{Increx, IncrexAndWait, Job};
 
     let setup =
         |replicas, flags: &[&'a str]| Setup::Valkey { valkey, replicas, flags: flags.to_vec() };
     let lines = [
+        ("job", "standalone, the same job in Lua", setup(0, &[]), Job, STANDALONE),
+        ("job-replicas", "two replicas, the same job in Lua", setup(2, &[]), Job, REPLICAS),
         ("increx", "standalone", setup(0, &[]), Increx, STANDALONE),
         ("increx-replicas", "two replicas", setup(2, &[]), Increx, REPLICAS),
         ("increx-wait", "two replicas, `WAIT 1`", setup(2, &[]), IncrexAndWait, WAIT),

@@ -8,6 +8,7 @@ use tollkeeper::policy::BUILT_IN;
 use tollkeeper_testkit::{Directory, Fleet, until};
 
 use crate::common::{self, Server, Transport};
+use crate::job::{self, Session};
 use crate::resp::{Check, has_increx};
 use crate::rows::{Row, Setup, Workload};
 use crate::valkey;
@@ -23,7 +24,7 @@ limit.fixed = { on = "fixed", per = ["team"], fixed = "1000/min, 100000/day" }
 limit.sliding = { on = "sliding", per = ["team"], sliding = "1000/min" }
 "#;
 
-/// Two limits for each request, and three response headers.
+/// Two limits for each request, and three response headers. `job.lua` repeats `rate` and `daily`.
 const CLIENT_POLICY: &str = r#"schema = 1
 [api.bench]
 headers.preset = "x-ratelimit"
@@ -52,6 +53,9 @@ pub(crate) struct Running {
 
 enum Request {
     Redis(Check),
+    Job {
+        script_hash: String,
+    },
     /// For a class of [`POLICY`], or for a route of [`CLIENT_POLICY`] as a client library asks.
     Binary {
         class: &'static str,
@@ -148,6 +152,12 @@ impl Running {
                     load::run_with(&load, &Default::default(), async |_| Ok(check.clone()))
                 })
             }
+            Request::Job { script_hash } => {
+                let hash = script_hash.clone();
+                common::send_by(move || {
+                    load::run_with(&load, &Default::default(), async |_| Ok(Session::new(&hash)))
+                })
+            }
         });
         let each = micros / report.responses() as f64;
         (report, each)
@@ -164,6 +174,7 @@ impl Request {
         Self::Redis(match workload {
             Workload::Binary(class) => return Self::Binary { class, is_like_client: false },
             Workload::Client(class) => return Self::Binary { class, is_like_client: true },
+            Workload::Job => return Self::Job { script_hash: job::load_script(primary) },
             Workload::Ping => Check::new(&["PING"], "+PONG\r\n"),
             Workload::Throttle => Check::throttle(),
             Workload::Policy => Check::by_policy(),
