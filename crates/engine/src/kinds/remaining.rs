@@ -155,3 +155,37 @@ impl Quota {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::kinds::{Boundaries, Period};
+
+    proptest! {
+        #[test]
+        fn a_bucket_has_the_same_numbers_on_the_fast_path(
+            units in prop_oneof![1..100_u64, 1..1_000_000_000_u64],
+            secs in 1..100_000_u64,
+            burst in prop_oneof![1..10_u64, 1..1_000_000_u64],
+            used in 0..12_u64,
+            offset in -2..3_i128,
+        ) {
+            let quota = Quota::bucket(units, Nanos::from_secs(secs), burst).unwrap();
+            let Quota::Bucket(bucket) = quota else { unreachable!() };
+            // The numbers change at the boundaries between units.
+            let backlog = bucket.with_debt(0, used).saturating_add_signed(offset);
+            let fill = Fill::Bucket { backlog };
+            prop_assert_eq!(quota.with_numbers(&fill, |numbers| numbers), quota.numbers(&fill));
+        }
+
+        #[test]
+        fn a_calendar_has_the_same_numbers_on_the_fast_path(units in 1..5_u64, used in 0..7_u64) {
+            let day = Boundaries { opens_at: 0, ends_at: 86_400, next_ends_at: 2 * 86_400 };
+            let quota = Quota::calendar(units, Period::Day, day).unwrap();
+            let fill = Fill::Window { used, opened: 0, ends_after: Nanos::from_secs(7) };
+            prop_assert_eq!(quota.with_numbers(&fill, |numbers| numbers), quota.numbers(&fill));
+        }
+    }
+}

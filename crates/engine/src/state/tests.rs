@@ -222,6 +222,30 @@ fn concurrent_duplicates_are_charged_once_and_atomically_with_their_record() {
         }
         charged
     };
+    // A run keeps its session locked from one check to the next.
+    let send_all_in_runs = || {
+        let (table, mut outcomes) = (state.table(), Outcomes::default());
+        let (clock, details) = (&mut DecisionClock::at(at(0)), &mut CommandDetails::default());
+        for first in (1..=SEQUENCES).step_by(10) {
+            let (pinned, mut previous) = (table.pin(), None);
+            for &session in &sessions {
+                for sequence in first..first + 10 {
+                    let (id, out) =
+                        (&RequestId::Numbered { session, sequence }, Some(&mut outcomes));
+                    state.apply_check(
+                        charges,
+                        Some(id),
+                        &mut previous,
+                        &pinned,
+                        clock,
+                        details,
+                        out,
+                    );
+                }
+            }
+        }
+        outcomes.list.iter().filter(|outcome| matches!(outcome, Outcome::Decided(_))).count() as u64
+    };
     let completed_and_used = || {
         let locked = state.sessions.lock_all();
         let words = locked.snapshot().1.into_iter().flat_map(|session| session.completed);
@@ -231,7 +255,12 @@ fn concurrent_duplicates_are_charged_once_and_atomically_with_their_record() {
     };
 
     let charged: u64 = std::thread::scope(|scope| {
-        let threads = [(); 3].map(|()| scope.spawn(send_all));
+        let threads = [
+            scope.spawn(send_all),
+            scope.spawn(send_all),
+            scope.spawn(send_all_in_runs),
+            scope.spawn(send_all_in_runs),
+        ];
         while !threads.iter().all(std::thread::ScopedJoinHandle::is_finished) {
             let (completed, used) = completed_and_used();
             assert_eq!(completed, used);
