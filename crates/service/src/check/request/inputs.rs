@@ -64,7 +64,7 @@ pub struct PackedValues<'a> {
     /// Has bit `i` set if slot `i` has a value.
     pub presence: u32,
     /// Starts with the present values in the order of their slots, each after its length as a
-    /// little-endian `u16`. The length [`LONG_VALUE`] means that the real one follows as a `u32`.
+    /// little-endian `u16`. The length `u16::MAX` means that the real one follows as a `u32`.
     pub bytes: &'a [u8],
 }
 
