@@ -82,6 +82,8 @@ struct DeferredWritesFile {
     path: PathBuf,
     /// The gaps that the next start would record if the node crashed now.
     written_gaps: BTreeMap<LimitId, Span>,
+    /// Whether the file says that the times of those gaps may be outdated.
+    has_outdated_times: bool,
     /// Whether the last write to the file failed.
     is_failing: bool,
 }
@@ -93,6 +95,7 @@ impl DeferredWriteTasks {
             service: Arc::clone(service),
             path: data.join(FILE),
             written_gaps: BTreeMap::new(),
+            has_outdated_times: false,
             is_failing: false,
         };
         file.resume().await;
@@ -255,10 +258,12 @@ impl DeferredWritesFile {
     }
 
     /// Returns whether the stored gaps name exactly the limits in `at_risk`, and cover their spans
-    /// with a second to spare.
+    /// with a second to spare, and agree on outdated times.
     fn covers(&self, at_risk: &BTreeMap<LimitId, Span>) -> bool {
         let mut spans = self.written_gaps.values().zip(at_risk.values());
+        let has_outdated_times = self.service.deferred_writes().has_outdated_times();
         self.written_gaps.keys().eq(at_risk.keys())
+            && (at_risk.is_empty() || self.has_outdated_times == has_outdated_times)
             && spans.all(|(gap, span)| gap.from <= span.from && gap.to > span.to)
     }
 
@@ -267,11 +272,13 @@ impl DeferredWritesFile {
         for span in at_risk.values_mut() {
             span.to = span.to.saturating_add(GAP_LOOKAHEAD_SECONDS);
         }
+        let has_outdated_times = self.service.deferred_writes().has_outdated_times();
         let gaps = (!at_risk.is_empty())
             .then(|| self.service.deferred_writes().crash_recovery_batch(&at_risk));
         let is_written = self.write(gaps.into_iter().collect()).await;
         if is_written {
             self.written_gaps = at_risk;
+            self.has_outdated_times = has_outdated_times;
         }
         is_written
     }

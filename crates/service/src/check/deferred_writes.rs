@@ -177,6 +177,7 @@ impl<'a> DeferredWrites<'a> {
             TotalsEvent::Gap(GapScope::all(limit), Gap { cause: GapCause::NodeLost, span })
                 .encode(&mut events);
         }
+        self.encode_outdated_times(at_risk, &mut events);
         let mut command_batch = CommandBatch::default();
         command_batch.push_events(&events);
         self.lock().push_epoch(&mut command_batch);
@@ -202,13 +203,21 @@ impl<'a> DeferredWrites<'a> {
     pub fn drain(self) -> Vec<CommandBatch> {
         let at_risk = self.totals_at_risk();
         let gaps = self.crash_recovery_batch(&at_risk);
+        let (mut events, mut outdated) = (Vec::new(), CommandBatch::default());
+        self.encode_outdated_times(&at_risk, &mut events);
+        outdated.push_events(&events);
+
         let mut local = self.lock();
-        let lost = (local.has_in_flight() && !at_risk.is_empty()).then_some(gaps);
-        local.drain_deferred_writes(self.core.state.totals()).into_iter().chain(lost).collect()
+        let is_lost = local.has_in_flight() && !at_risk.is_empty();
+        let mut batches = local.drain_deferred_writes(self.core.state.totals());
+        batches.extend(is_lost.then_some(gaps));
+        batches.extend((!events.is_empty()).then_some(outdated));
+        batches
     }
 
     /// Queues a batch that an earlier incarnation saved.
     pub fn restore(self, stored: &CommandBatch) {
+        self.restore_outdated_times(&stored.payload);
         self.lock().restore_deferred_writes(stored);
         self.local.notify_deferred_writes();
     }

@@ -2,7 +2,7 @@
 //! writes](super::DeferredWrites) share: the engine's [`LocalFallback`] behind a lock, and the
 //! signals that wake the tasks using it. None of this state is replicated.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
@@ -34,6 +34,9 @@ pub(super) struct LocalState {
     pub(super) latest_nanos: AtomicU64,
     /// Never lock `local` while holding this lock.
     pub(super) provisional_times: Mutex<ProvisionalTimes>,
+    /// The most that the node's time has been ahead of its uptime since the log last confirmed that
+    /// time. Relaxed ordering is enough, because no other value depends on it.
+    pub(super) lead_nanos_max: AtomicI64,
     /// Wakes the task that replicates deferred writes.
     pub(super) wake_flusher: Arc<Notify>,
     /// Wakes the task that records deferred writes on disk.
@@ -57,6 +60,7 @@ impl LocalState {
             has_resets: AtomicBool::new(false),
             latest_nanos: AtomicU64::new(0),
             provisional_times: Mutex::default(),
+            lead_nanos_max: AtomicI64::new(i64::MIN),
             wake_flusher: Arc::default(),
             writes_deferred: Notify::new(),
             background_runtime: OnceLock::new(),

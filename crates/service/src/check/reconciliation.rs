@@ -54,6 +54,9 @@ impl InFlightFallbacks {
             local.begin_in_flight(&request.billable, request.span, responded);
         }
         drop(local);
+        if requests.iter().any(|(_, request)| !request.billable.is_empty()) {
+            service.deferred_writes().record_if_outdated();
+        }
         service.check.local.notify_deferred_writes();
         Self { service, requests, responded }
     }

@@ -596,8 +596,8 @@ impl UnreconciledRequest {
         has_gaps
     }
 
-    /// Returns the totals that are wrong, or have a misplaced gap, if the response is dated too
-    /// early.
+    /// Returns the totals that are wrong, or have a misplaced gap, if the response has a wrong
+    /// date.
     pub(super) fn dated_totals(&self, log_outcome: LogOutcome<'_>) -> Vec<DatedTotal> {
         let mut totals = Vec::new();
         for charge in &self.billable {

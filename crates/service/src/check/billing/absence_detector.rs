@@ -62,6 +62,7 @@ impl AbsenceDetector<'_> {
         else {
             return;
         };
+        self.deferred_writes.sample_time(log);
         self.member_sync.tick(log);
 
         let head = totals.lock_head();

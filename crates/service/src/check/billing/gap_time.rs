@@ -10,13 +10,13 @@
 //! | is not healthy, or responded by fallback | either time |
 //! | is healthy | the node's time |
 //!
-//! Unless both times are in the same window, each window gets a gap. If both times are too early,
+//! Unless both times are in the same window, each window gets a gap. If both times are wrong,
 //! [`provisional_times`](super::provisional_times) adds the missing gap later.
 
 use tollkeeper_engine::billing::totals::{GapScope, Span, to_epoch_secs};
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 
-use crate::check::deferred_writes::is_healthy;
+use crate::check::deferred_writes::{DeferredWrites, is_healthy};
 use crate::{Consensus, Core};
 
 /// Clocks that differ by no more than this do not suggest that a node is applying old entries.
@@ -80,10 +80,11 @@ impl GapTime {
 }
 
 /// Returns whether anything suggests that the node's time `now` is outdated.
-pub(super) fn may_be_outdated(log: &dyn Consensus, now: Now) -> bool {
+pub(super) fn may_be_outdated(deferred_writes: DeferredWrites<'_>, now: Now) -> bool {
+    let Some(log) = deferred_writes.core.log() else { return false };
     let (node_time, system) = (now.calendar(), log.system_clock());
     let skew = (system - node_time).max(node_time - system);
-    skew > ORDINARY_SKEW_MAX || !log.has_caught_up() || !is_healthy(log)
+    skew > ORDINARY_SKEW_MAX || !is_healthy(log) || deferred_writes.is_time_outdated(log)
 }
 
 /// Returns the best estimate of the calendar time. Until the node has caught up, its time `now` is

@@ -174,16 +174,19 @@ fn emit_gaps(
 ) {
     let core = deferred_writes.core;
     let gap_time = GapTime::new(core, namer.now);
-    if core.log().is_some_and(|log| may_be_outdated(log, namer.now)) {
+    let is_provisional = may_be_outdated(deferred_writes, namer.now);
+    if is_provisional {
         let epoch = namer.loaded.policy.numbering().epoch;
         let total = DatedTotal { epoch, scope, cause: Some(cause) };
         deferred_writes.record_provisional_time(total, gap_time.latest(), core.uptime());
     }
 
+    // Only a deferred write tells the next incarnation of an outdated time.
+    let needs_write = is_provisional && deferred_writes.has_outdated_times();
     let totals = core.state.totals();
     for (scope, span) in gap_time.place(scope) {
         let gap = Gap { cause, span: round_outwards(span) };
-        if totals.has_gap(scope, gap) {
+        if totals.has_gap(scope, gap) && !needs_write {
             continue;
         }
 

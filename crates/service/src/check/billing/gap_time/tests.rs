@@ -401,3 +401,85 @@ async fn a_confirmed_time_adds_no_gap_for_a_wrong_system_clock() {
     assert_eq!(node.causes_at([last_entry(), wrong]), [vec![GapCause::Off], vec![]]);
     assert!(!node.service.deferred_writes().has_provisional_times());
 }
+
+/// Regression: the request was dated by the outdated time and by the wrong system clock, and both
+/// gaps missed it.
+#[tokio::test(start_paused = true)]
+async fn a_request_is_dated_again_if_it_lies_between_both_clocks() {
+    let served_at = last_entry() + 3 * DAY;
+    for (mode, cause) in [(", mode = 'off'", GapCause::Off), ("", GapCause::InDoubt)] {
+        let mut node = Node::new(&format!("{PLAN}{mode} }}"), served_at + 9 * DAY);
+        node.log.set_catching_up(true);
+        node.log.set_partitioned(true);
+        node.serve_outdated(3 * DAY).await;
+        assert_eq!(node.causes_at([served_at, served_at + DAY]), [vec![cause], vec![]], "{mode}");
+    }
+}
+
+/// Regression: a system clock that was only minutes ahead moved units over midnight without a gap.
+#[tokio::test(start_paused = true)]
+async fn fallback_units_leave_gaps_if_the_system_clock_shows_the_next_day() {
+    let midnight = day_of(last_entry()).ends_at;
+    let lag = midnight - 100 - last_entry();
+    let mut node = Node::new(&format!("{PLAN} }}"), midnight + 100);
+    node.service.clock.sync_to_entry(after_last_entry(lag));
+    node.log.set_partitioned(true);
+    node.serve_outdated(lag).await;
+    assert_eq!(node.causes_at([midnight - 100, midnight]), [[GapCause::InDoubt]; 2]);
+}
+
+/// Regression: a healthy node trusted a time that old entries had moved back, if its system clock
+/// showed the same time.
+#[tokio::test(start_paused = true)]
+async fn a_time_that_has_moved_back_is_outdated_whatever_the_system_clock_shows() {
+    let mut node = Node::new(&format!("{PLAN}, mode = 'off' }}"), last_entry());
+    node.log.allow_time_jumps();
+    node.service.clock.sync_to_entry(after_last_entry(DAY));
+    node.service.deferred_writes().sample_time(&*node.log);
+    node.service.clock.sync_to_entry(moment());
+    node.serve_outdated(DAY).await;
+    assert_eq!(node.causes_at([last_entry() + DAY]), [[GapCause::Off]]);
+    assert!(!node.service.deferred_writes().is_time_outdated(&*node.log));
+}
+
+/// Regression: a node with two wrong clocks ended before the log could confirm its time, and the
+/// next incarnation trusted the stored dates.
+#[tokio::test(start_paused = true)]
+async fn outdated_times_are_passed_on_until_an_incarnation_commits_an_entry() {
+    for (mode, is_crash, was_outdated, lag) in [
+        ("", false, true, 2 * DAY),
+        ("", true, true, 2 * DAY),
+        (", mode = 'off'", false, true, 2 * DAY),
+        (", mode = 'off'", true, true, 2 * DAY),
+        ("", false, true, 3600),
+        ("", false, false, 2 * DAY),
+        ("", true, false, 2 * DAY),
+    ] {
+        let start = |is_outdated| {
+            let node = Node::new(&format!("{PLAN}{mode} }}"), last_entry());
+            node.log.allow_time_jumps();
+            node.log.set_catching_up(is_outdated);
+            node.log.set_partitioned(true);
+            node
+        };
+        let restart = |ended: Node| {
+            let writes = ended.service.deferred_writes();
+            let gaps = writes.crash_recovery_batch(&writes.totals_at_risk());
+            let next = start(true);
+            for stored in if is_crash { vec![gaps] } else { writes.drain() } {
+                next.service.deferred_writes().restore(&stored);
+            }
+            next
+        };
+
+        let mut node = start(was_outdated);
+        node.push_check();
+        node.batch.decide().await;
+        let node = restart(restart(node));
+        node.catch_up(lag).await;
+
+        let [causes] = node.causes_at([last_entry() + lag / 2]);
+        let expected = (was_outdated && lag > DAY).then_some(GapCause::InDoubt);
+        assert_eq!(causes, Vec::from_iter(expected), "{mode}, {is_crash}, {was_outdated}, {lag}");
+    }
+}
