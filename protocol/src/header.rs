@@ -74,6 +74,8 @@ impl Op {
     pub const CANCEL: Self = Self(0x0027);
     /// Opens a session for idempotency keys. See [`crate::RequestId`].
     pub const SESSION: Self = Self(0x0028);
+    /// Keeps a check in the queue for permits. See [`crate::wait`].
+    pub const WAIT: Self = Self(0x0029);
     /// The first opcode of the range for private use, which the protocol will never assign.
     pub const PRIVATE_FIRST: Self = Self(0x7000);
     /// The last opcode of the range for private use.
@@ -101,8 +103,8 @@ impl Op {
     /// Returns the must-understand flags that a request with this opcode may have. A batch item may
     /// have the same flags, except [`Flags::NO_REPLY`].
     ///
-    /// [`Flags::TRAILER`] is not included, because the trailer is removed before the request is
-    /// decoded.
+    /// [`Flags::TRAILER`] and [`Flags::RESUMED`] are not included, because they are removed before the
+    /// request is decoded.
     #[inline]
     pub const fn flags_allowed(self) -> Flags {
         const CHECK_FLAGS: Flags = Flags::NUMBERS.union(Flags::DEADLINE);
@@ -157,6 +159,7 @@ impl Op {
             Self::PROLONG => "PROLONG",
             Self::CANCEL => "CANCEL",
             Self::SESSION => "SESSION",
+            Self::WAIT => "WAIT",
             _ => "",
         }
     }
@@ -201,6 +204,9 @@ impl Flags {
     /// Request: `ADJUST` applies only to the named limit, and not to the rest of its split fallback
     /// chain. Add this flag to the encoded request with [`Flags::set_in`].
     pub const ONLY: Self = Self(1 << 10);
+    /// Request: this `CHECK` has waited for a permit, and ends with its
+    /// [`Ticket`](crate::wait::Ticket). Not allowed on batch items.
+    pub const RESUMED: Self = Self(1 << 11);
     /// Request hint: the server may decide this `CHECK` from a quota share, and then ignores its
     /// idempotency key. Set this only on a first attempt.
     pub const MAY_FORGET_ID: Self = Self(1 << 12);
@@ -225,6 +231,8 @@ impl Flags {
     /// `HELLO` hint: a later request may overtake an earlier one that has no response yet. A cluster
     /// then replicates each request without waiting for the previous one.
     pub const MAY_REORDER: Self = Self(1 << 13);
+    /// `HELLO` hint: a `CHECK` with [`Flags::CAN_WAIT`] may also [wait for a permit](crate::wait).
+    pub const PERMIT_WAITS: Self = Self(1 << 12);
     /// Response: the request was allowed because no limit applies to it.
     pub const UNMATCHED: Self = Self(1 << 8);
     /// Response: the server had no exact decision, and `when_unavailable` allowed the request.
@@ -235,6 +243,9 @@ impl Flags {
     pub const PERMIT: Self = Self(1 << 11);
     /// Response: the body includes a reservation receipt.
     pub const RESERVATION: Self = Self(1 << 12);
+    /// Response: the denial is provisional, because the check waits for a permit. The response ends
+    /// with a [`Ticket`](crate::wait::Ticket).
+    pub const WAITING: Self = Self(1 << 13);
     /// Response: the body includes a [`Subject`](crate::response::Subject).
     pub const SUBJECT: Self = Self(1 << 14);
     /// Response: an [`AnswerTrailer`](crate::trailer::AnswerTrailer) follows all blocks.

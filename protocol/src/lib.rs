@@ -32,6 +32,8 @@ pub mod usage;
 
 pub mod trailer;
 
+pub mod wait;
+
 pub mod error;
 
 pub mod codec;

@@ -20,18 +20,17 @@ use crate::framing::Message;
 use crate::header::{Envelope, Flags, Op};
 use crate::limits::FRAME_BYTES_MAX;
 
-use fields::body_reader;
 use reservation::{FollowUp, Reserve};
 
 pub use batch::{Batch, BatchRequest, decode_item};
 pub use change::{Adjust, AdjustInline, Release, Renew, Report, Set, SetInline};
 pub use check::Check;
 pub use connection::{Hello, MAGIC, Ping, Prepare};
-pub(crate) use fields::index_or_none;
 pub use fields::{Form, Intent, NO_LIMIT, Reply, RequestId};
+pub(crate) use fields::{body_reader, index_or_none};
 pub use inline::{CheckInline, InlineLimit, InlineQuota};
 
-/// Any request other than `USAGE`, which is in [`crate::usage`].
+/// Any request other than `USAGE` and `WAIT`, which are in [`crate::usage`] and [`crate::wait`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Request<'a> {
     /// A `HELLO` request.

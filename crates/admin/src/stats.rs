@@ -65,6 +65,9 @@ fn write_apis(page: &mut MetricsPage, service: &Service, loaded: &LoadedPolicy) 
     );
     page.write_rows(&catalog::UNAVAILABLE, per_api(loaded, |api| cells.checks(api, Unavailable)));
     page.write_rows(&catalog::REPORTS, per_api(loaded, |api| cells.sum(|w| w.reports(api))));
+    let (waiters, waits) = service.permit_queue().stats();
+    page.write_single(&catalog::PERMIT_WAITERS, waiters as u64);
+    page.write_wait_histogram(&catalog::PERMIT_WAIT, &waits);
 
     let alarms = loaded.apis().flat_map(|(name, api)| {
         ApiAlarm::ALL

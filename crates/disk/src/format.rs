@@ -40,8 +40,8 @@ pub enum Format {
     /// Records that a cluster has activated apply version 10. A standalone node needs this format
     /// only for data that release 0.5.0 cannot read.
     Eight,
-    /// Records that a cluster has activated apply version 11. A standalone node never needs this
-    /// format.
+    /// Records that a cluster has activated apply version 11. A standalone node needs this format
+    /// only for policy language 9.
     Nine,
 }
 
@@ -49,7 +49,7 @@ const _: () = assert!(
     Format::for_language(LANGUAGE_MAX).number() <= Format::LATEST.number(),
     "a new policy language needs a new data format"
 );
-const _: () = assert!(LANGUAGE_MAX <= 8, "`Format::for_language` lacks a language");
+const _: () = assert!(LANGUAGE_MAX <= 9, "`Format::for_language` lacks a language");
 
 impl Format {
     pub const LATEST: Self = Self::Nine;
@@ -105,7 +105,8 @@ impl Format {
         match language {
             // Existing releases store these languages without raising the format.
             ..=7 => Self::Three,
-            8.. => Self::Seven,
+            8 => Self::Seven,
+            9.. => Self::Nine,
         }
     }
 

@@ -109,6 +109,7 @@ impl Policy {
     /// | 6 | `local`, `clear`, `keep`, `bearer`, `ietf-12`, `otherwise`, account attributes |
     /// | 7 | `final_after`, weighted sums, `split`, `prepaid` |
     /// | 8 | `header`, ranges, regular expressions, `scale` and more |
+    /// | 9 | `delay` on `concurrent` |
     pub fn language(&self) -> u8 {
         let limits = self.handles.iter().flat_map(|handle| handle.limits());
         let calendars =

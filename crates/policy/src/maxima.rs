@@ -6,7 +6,7 @@ use tollkeeper_engine::charge::CHARGES_MAX;
 pub const POLICY_BYTES_MAX: usize = 1 << 20;
 
 /// The newest [language version](crate::Policy::language) that this release supports.
-pub const LANGUAGE_MAX: u8 = 8;
+pub const LANGUAGE_MAX: u8 = 9;
 
 pub const REGEX_BYTES_MAX: usize = 1024;
 

@@ -59,6 +59,11 @@ fn log_assumptions(policy_run: &PolicyRun<'_>, log: &Log) -> Vec<String> {
             pluralize(without_duration, "request")
         ));
     }
+    if policy_run.handle.limits().has_permit_waits() {
+        let note = "Waiting for a permit is not simulated, so a full `concurrent` limit denies \
+                    requests that its `delay` would let wait.";
+        notes.push(note.to_owned());
+    }
     notes
 }
 

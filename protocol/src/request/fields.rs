@@ -16,7 +16,7 @@ pub const NO_LIMIT: u16 = 0xFFFF;
 /// Returns a reader over the body, after checking that the op allows all of the message's
 /// must-understand flags.
 #[inline(always)]
-pub(super) fn body_reader<'a>(message: &Message<'a>) -> Result<Reader<'a>, DecodeError> {
+pub(crate) fn body_reader<'a>(message: &Message<'a>) -> Result<Reader<'a>, DecodeError> {
     let allowed = message.op.flags_allowed();
     let needed = message.flags.0 & Flags::MUST_UNDERSTAND.0;
     if Flags(needed).without(allowed) == Flags::default() {

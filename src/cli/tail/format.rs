@@ -38,6 +38,7 @@ pub(super) fn line_text(line: &TailLine) -> String {
     add("rule", line.rule.as_deref().map(printable_quoted));
     add("descriptor", line.descriptor.map(|(position, count)| format!("{position}/{count}")));
     add("delay", line.delay_ms.map(|millis| format!("{millis}ms")));
+    add("waited", line.waited_ms.map(|millis| format!("{millis}ms")));
     add("permit", line.permit.clone());
     add("reservation", line.reservation.clone());
     add("expects", line.expects_report.then(|| "report".to_owned()));

@@ -137,7 +137,7 @@ const VERSIONS: &[Version] = &[
     Version {
         apply_version: GRACE_PERIOD_APPLY_VERSION,
         protocol: 12,
-        language: 8,
+        language: 9,
         required_by_change: OperatorChange::sets_allow_override,
         ..FIRST
     },

@@ -121,6 +121,7 @@ impl Connection {
             return Some((stream, ConnectionState { session, deadline, unread }));
         }
 
+        self.session.end_waits(&mut Vec::new());
         if self.may_have_lost_decision() {
             self.session.release_permits();
             report_if_disconnected(&mut self.stream, ended.map(drop), self.session.reporter())
@@ -228,6 +229,10 @@ impl Connection {
                 ready!(self.poll_unsent(context))?;
             }
 
+            if self.session.has_held_responses() && self.queue_held_responses(context) {
+                continue;
+            }
+
             if !self.pending_reads.is_empty() {
                 if self.poll_pending_reads(context)?.is_ready() {
                     continue;
@@ -262,8 +267,21 @@ impl Connection {
             && self.auth_delay.is_none()
             && self.pending_save.is_none()
             && !self.has_unread_frames
+            && !self.session.has_held_responses()
             && !self.should_close
             && !self.should_migrate()
+    }
+
+    /// Queues the responses to WAIT that are due, or all of them if the connection is closing. Returns
+    /// whether there were any.
+    #[cold]
+    fn queue_held_responses(&mut self, context: &mut Context<'_>) -> bool {
+        if self.should_close {
+            self.session.end_waits(&mut self.unsent);
+        } else {
+            self.session.poll_held_responses(context, &mut self.unsent);
+        }
+        !self.unsent.is_empty()
     }
 
     /// Tells the client which timeout expired, and starts closing. Fails if the client is not

@@ -29,7 +29,10 @@ mod error;
 
 mod tail;
 
+mod waits;
+
 use std::sync::Arc;
+use std::task::Context;
 use std::time::Duration;
 
 use tollkeeper_engine::batch::{COMMANDS_MAX, Command};
@@ -53,6 +56,7 @@ use crate::buffer_memory::BufferMemoryGuard;
 use crate::reporter::UnservedReporter;
 
 use error::encode_error;
+use waits::PermitWaits;
 
 pub use queue::ReplyQueue;
 
@@ -85,6 +89,8 @@ pub struct Session {
     may_reorder: bool,
     /// How many checks of earlier reads wait for the log, and ask for a tied permit.
     tied_in_flight: usize,
+    /// `None` unless HELLO had the flag `PERMIT_WAITS`.
+    permit_waits: Option<Box<PermitWaits>>,
 }
 
 /// A permit that is released when its connection closes.
@@ -193,6 +199,7 @@ impl Session {
             wants_subjects: false,
             may_reorder: false,
             tied_in_flight: 0,
+            permit_waits: None,
         }
     }
 
@@ -393,6 +400,29 @@ impl Session {
     /// the delay is taken.
     pub fn take_auth_delay(&mut self) -> Option<Duration> {
         self.auth_delay.take()
+    }
+
+    /// Returns whether any response to WAIT is held back.
+    #[inline(always)]
+    pub fn has_held_responses(&self) -> bool {
+        self.permit_waits.as_ref().is_some_and(|waits| waits.has_held_responses())
+    }
+
+    /// Appends the responses to WAIT that are due.
+    pub fn poll_held_responses(&mut self, context: &mut Context<'_>, out: &mut Vec<u8>) {
+        if let Some(waits) = &mut self.permit_waits {
+            waits.poll_responses(context, out);
+        }
+    }
+
+    /// Removes the session's checks from the queue for permits. Appends the held responses, unless the
+    /// session has sent its last frame.
+    #[cold]
+    pub fn end_waits(&mut self, out: &mut Vec<u8>) {
+        let out = if self.is_open() { out } else { &mut Vec::new() };
+        if let Some(waits) = &mut self.permit_waits {
+            waits.end(out);
+        }
     }
 
     /// Releases the tied permits. Call this once the connection has closed.

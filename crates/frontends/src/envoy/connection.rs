@@ -314,7 +314,8 @@ async fn run_call(
         return Box::pin(watch_health(state, body, responder)).await;
     }
 
-    let Some(answer) = handle_call(state, &head, arrived_at, body).await else {
+    let cancelled = poll_fn(|context| responder.poll_reset(context).map(drop));
+    let Some(answer) = handle_call(state, &head, arrived_at, body, cancelled).await else {
         return state.report_cancelled(head.uri.path());
     };
     state.decider.count_requests(1, answer.is_err().into());
@@ -351,6 +352,7 @@ async fn handle_call(
     head: &request::Parts,
     arrived_at: Timestamp,
     body: RecvStream,
+    cancelled: impl Future<Output = ()>,
 ) -> Option<Result<CallReply, CallError>> {
     let path = head.uri.path();
     let access = match path {
@@ -373,7 +375,8 @@ async fn handle_call(
     match read_body_with_timeout(body, &mut memory).await {
         Ok(body) => {
             let from = state.client.borrow().address.ip();
-            Some(session::dispatch(&state.decider, &access, from, path, &body, deadline).await)
+            let decider = &state.decider;
+            Some(session::dispatch(decider, &access, from, path, &body, deadline, cancelled).await)
         }
         // Deny instead of failing. A proxy fails open, so its clients could otherwise bypass the
         // limit by sending an oversized descriptor value.

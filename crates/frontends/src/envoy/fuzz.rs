@@ -41,7 +41,15 @@ pub(crate) fn envoy(input: &[u8]) {
         }
         body.extend_from_slice(message);
         let from = Ipv4Addr::LOCALHOST.into();
-        match block_on(dispatch(&decider, &access, from, path, &Bytes::from(body), None)) {
+        match block_on(dispatch(
+            &decider,
+            &access,
+            from,
+            path,
+            &Bytes::from(body),
+            None,
+            std::future::pending(),
+        )) {
             Ok(reply) => {
                 let message = grpc::unframe(&reply.body).expect("a reply has a frame");
                 if path == SHOULD_RATE_LIMIT {

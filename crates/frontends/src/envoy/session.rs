@@ -38,7 +38,8 @@ impl From<Vec<u8>> for CallReply {
     }
 }
 
-/// Runs the method that `path` names. A check is not charged once `deadline` has passed.
+/// Runs the method that `path` names. A check is not charged once `deadline` has passed, and
+/// stops waiting for a permit once `cancelled` completes.
 pub(super) async fn dispatch(
     decider: &Arc<SharedDecider>,
     access: &Access,
@@ -46,6 +47,7 @@ pub(super) async fn dispatch(
     path: &str,
     body: &Bytes,
     deadline: Option<Timestamp>,
+    cancelled: impl Future<Output = ()>,
 ) -> Result<CallReply, CallError> {
     if let Some(method) = path.strip_prefix(kuadrant::SERVICE) {
         let call = KuadrantCall { decider, access, client_ip, deadline };
@@ -53,7 +55,9 @@ pub(super) async fn dispatch(
         return Box::pin(call.dispatch(method, body)).await.map(CallReply::from);
     }
     match path {
-        SHOULD_RATE_LIMIT => should_rate_limit(decider, access, client_ip, body, deadline).await,
+        SHOULD_RATE_LIMIT => {
+            should_rate_limit(decider, access, client_ip, body, deadline, cancelled).await
+        }
         health::CHECK => health::check(decider, body).map(CallReply::from),
         _ => {
             let check = health::CHECK;
@@ -83,6 +87,7 @@ async fn should_rate_limit(
     address: IpAddr,
     body: &Bytes,
     deadline: Option<Timestamp>,
+    cancelled: impl Future<Output = ()>,
 ) -> Result<CallReply, CallError> {
     let message: RateLimitRequest = decode(body.slice_ref(unframe(body)?))?;
     let mut batch = RequestBatch::for_client(decider, address);
@@ -107,7 +112,7 @@ async fn should_rate_limit(
     }
 
     let time_left = || deadline.map_or(Nanos::ZERO, |at| at.since(decider.cluster_time()));
-    batch.decide_and_park(|| Some(max_delay(time_left()))).await;
+    batch.decide_and_park_until(|| Some(max_delay(time_left())), cancelled).await;
 
     let window_format = message.window_format();
     let (response, permit) =
@@ -126,8 +131,11 @@ async fn should_rate_limit(
 }
 
 fn is_delayed(batch: &RequestBatch, index: usize) -> bool {
-    match batch.item(index).outcome() {
-        ItemOutcome::Decided { decision, .. } => decision.delay != Nanos::ZERO,
+    let item = batch.item(index);
+    match item.outcome() {
+        ItemOutcome::Decided { decision, .. } => {
+            decision.delay != Nanos::ZERO || item.has_waited() || item.next_attempt().is_some()
+        }
         _ => false,
     }
 }

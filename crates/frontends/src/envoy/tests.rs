@@ -431,7 +431,7 @@ proptest! {
             body.extend_from_slice(&message);
             let body = body.into();
             let (path, from) = (paths[method], Ipv4Addr::LOCALHOST.into());
-            let answer = session::dispatch(&client.decider, &access, from, path, &body, None);
+            let answer = session::dispatch(&client.decider, &access, from, path, &body, None, std::future::pending());
             let answer = runtime.block_on(answer);
             if let Ok(reply) = answer
                 && method == 0

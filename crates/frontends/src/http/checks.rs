@@ -59,8 +59,10 @@ async fn decide(port: &impl HasDecider, request: &HttpRequest, intent: Intent) -
     let index = add_check(&mut batch, request, &check, &options, intent)?;
     // A limit may delay a request. A caller that sets `can_wait` is told the delay. For any other
     // caller, the response is held back until the delay has elapsed.
-    if can_wait || intent == Intent::Peek {
+    if intent == Intent::Peek {
         batch.decide().await;
+    } else if can_wait {
+        batch.decide_and_await_permit().await;
     } else {
         batch.decide_and_park(|| None).await;
     }

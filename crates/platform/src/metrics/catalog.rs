@@ -50,6 +50,18 @@ pub const REPORTS: Metric<1> = counter(
     ["api"],
     "Number of reports received for completed requests, whether or not a limit counted them.",
 );
+pub const PERMIT_WAITERS: Metric<0> = gauge(
+    "tollkeeper_permit_waiters",
+    [],
+    "Number of checks that are waiting at this node for a permit of a concurrency limit.",
+);
+pub const PERMIT_WAIT: Metric<1> = histogram(
+    "tollkeeper_permit_wait_seconds",
+    ["outcome"],
+    "Time that checks have waited for a permit, by outcome (allowed, timeout, denied or \
+     abandoned). timeout: no permit became free within the delay. denied: another limit denied the \
+     check. abandoned: the caller left, or moved to another node.",
+);
 pub const API_ALARM: Metric<2> = gauge(
     "tollkeeper_api_alarm",
     ["api", "alarm"],

@@ -18,6 +18,7 @@ use metrics_exporter_prometheus::formatting::{
 
 use super::cells::DURATION_BOUNDS;
 use super::stage_histogram::{STAGE_BOUNDS, StageCounts};
+use super::wait_histogram::{WAIT_BOUNDS, WaitCounts, WaitOutcome};
 
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
@@ -108,6 +109,16 @@ impl MetricsPage {
         for (labels, StageCounts { buckets, sum_nanos }) in rows {
             let labels = label_set(metric, &labels);
             self.write_buckets(metric.name, &labels, &STAGE_BOUNDS, &buckets, sum_nanos);
+        }
+    }
+
+    /// Writes one histogram per outcome, with the buckets of [`WAIT_BOUNDS`].
+    pub fn write_wait_histogram(&mut self, metric: &Metric<1>, waits: &WaitCounts) {
+        self.write_header(metric);
+        for outcome in WaitOutcome::ALL {
+            let (buckets, sum_nanos) = waits.buckets_and_sum(outcome);
+            let labels = label_set(metric, &[outcome.name()]);
+            self.write_buckets(metric.name, &labels, &WAIT_BOUNDS, buckets, sum_nanos);
         }
     }
 

@@ -5,6 +5,8 @@ pub mod cells;
 
 pub mod stage_histogram;
 
+pub mod wait_histogram;
+
 pub mod catalog;
 
 pub mod process;

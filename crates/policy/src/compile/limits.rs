@@ -129,7 +129,8 @@ impl SharedWindowParts<'_> {
             clears: self.clears.clone(),
             unsettled,
             retry_after: text.retry_after,
-            delay: text.delay,
+            delay: text.bucket_delay(),
+            permit_wait: text.permit_wait(),
         }
     }
 }

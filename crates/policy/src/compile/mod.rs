@@ -499,7 +499,9 @@ impl Compiler<'_> {
 
 /// Returns the language version that is evident from the API's text alone.
 fn required_language(api: &ApiText) -> u8 {
-    if api.limits.iter().any(needs_language_8) {
+    if api.limits.iter().any(|limit| limit.permit_wait().is_some()) {
+        9
+    } else if api.limits.iter().any(needs_language_8) {
         8
     } else if api.limits.iter().any(needs_language_7) {
         7

@@ -20,7 +20,9 @@ pub(crate) mod envoy;
 
 use std::sync::Arc;
 
-use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::charge::{Charge, Effect, LimitId};
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::time::Nanos;
 
 use crate::text::keywords::WhenUnavailable;
 
@@ -147,6 +149,15 @@ impl Handle {
 
     pub fn limit(&self, id: LimitId) -> Option<&Limit> {
         self.limits.iter().find(|limit| limit.id == id)
+    }
+
+    /// Returns how long a request may wait for the permits of `charge`, or `None` if waiting cannot
+    /// help or is not allowed.
+    pub fn permit_wait(&self, charge: &Charge) -> Option<Nanos> {
+        let may_fit_later = matches!(charge.quota, Quota::Concurrent(_))
+            && charge.effect == Effect::Enforce
+            && (1..=charge.quota.limit()).contains(&charge.cost);
+        may_fit_later.then(|| self.limit(charge.limit)?.charging.permit_wait).flatten()
     }
 
     /// Returns the names of the response headers. A [`ReplyWriter`](crate::ReplyWriter) gets each

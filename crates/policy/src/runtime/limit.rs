@@ -98,6 +98,15 @@ pub struct Charging {
     pub(crate) retry_after: Option<Nanos>,
     /// How long a bucket may [delay](tollkeeper_engine::delay) a request instead of denying it.
     pub delay: Option<Nanos>,
+    /// How long a request may wait for a permit of a concurrency limit. This is `delay` in a policy.
+    pub permit_wait: Option<Nanos>,
+}
+
+impl Charging {
+    /// Returns whether the limit has `charge = "always"`.
+    pub fn is_always(&self) -> bool {
+        self.on == ChargeOn::Always
+    }
 }
 
 /// A limit's part in a fallback chain.

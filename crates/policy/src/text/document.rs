@@ -174,6 +174,14 @@ pub(crate) struct LimitText {
 }
 
 impl LimitText {
+    pub(crate) fn bucket_delay(&self) -> Option<Nanos> {
+        self.delay.filter(|_| self.kind == Kind::Bucket)
+    }
+
+    pub(crate) fn permit_wait(&self) -> Option<Nanos> {
+        self.delay.filter(|_| self.kind == Kind::Concurrent)
+    }
+
     /// Returns whether the cost is charged by a later call than the check that admits the request.
     pub(crate) fn charges_after_response(&self) -> bool {
         matches!(self.charge, ChargeOn::Report | ChargeOn::Retroactive)

@@ -322,7 +322,11 @@ fn check_time_keys(table: &TomlTable, kind: Kind, charge: ChargeOn, errors: &mut
     );
     only_for("lease", kind == Kind::Concurrent, "`lease` is only for `concurrent`");
 
-    only_for("delay", kind == Kind::Bucket, "`delay` is only for `bucket`");
+    only_for(
+        "delay",
+        matches!(kind, Kind::Bucket | Kind::Concurrent),
+        "`delay` is only for `bucket` and `concurrent`",
+    );
     only_for(
         "delay",
         charge == ChargeOn::Allow,

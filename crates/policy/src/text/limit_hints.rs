@@ -26,7 +26,10 @@ pub(super) const LIMIT_HINTS: Hints = Hints {
         ("times multiply multiplier factor seats per_seat quota_from", scale::HELP),
         ("weight hits points quantity", "write `cost = 5`"),
         ("timezone time_zone zone", "write `tz = \"Europe/Berlin\"`"),
-        ("wait max_wait max_delay queue nodelay", "a bucket can delay requests: `delay = \"5s\"`"),
+        (
+            "wait max_wait max_delay queue nodelay",
+            "a bucket or a concurrency limit can delay requests: `delay = \"5s\"`",
+        ),
         ("reset reset_on clear_on forget", "write `clear = { status = \"2*\" }`"),
         ("retain retention history", "a calendar limit can keep its totals: `keep = \"400day\"`"),
         ("overage fallback else then", "fall back to another limit: `otherwise = \"overage\"`"),

@@ -114,15 +114,16 @@ pub(super) fn is_range(value: &str) -> bool {
 /// Warns if a limit's `delay` interferes with another limit's delay or permits.
 pub(super) fn check_delays(limits: &[LimitText], errors: &mut Errors) {
     for (position, limit) in limits.iter().enumerate() {
-        let Some(delay) = limit.delay else { continue };
+        let Some(delay) = limit.bucket_delay() else { continue };
         check_other_delays(limit, &limits[..position], errors);
         check_leases(limit, delay, limits, errors);
     }
 }
 
 fn check_other_delays(limit: &LimitText, earlier: &[LimitText], errors: &mut Errors) {
-    let mut delaying =
-        earlier.iter().filter(|other| other.delay.is_some() && may_both_apply(limit, other));
+    let mut delaying = earlier
+        .iter()
+        .filter(|other| other.bucket_delay().is_some() && may_both_apply(limit, other));
 
     if let Some(other) = delaying.clone().find(|other| !other.has_same_per(limit)) {
         let message = format!(

@@ -101,6 +101,7 @@ impl Decider {
         loaded: &LoadedPolicy,
     ) {
         let label = match decision.verdict {
+            Verdict::Deny if item.next_attempt().is_some() => return,
             Verdict::Deny => OutcomeLabel::Deny,
             Verdict::Allow if resolved.unmatched => OutcomeLabel::Unmatched,
             // A local fallback allow is not exact.
@@ -134,6 +135,7 @@ impl Decider {
             (Operation::UpdateReservation, _) if let Some(receipt) = item.receipt() => {
                 notify_on_settlement(&self.service, self.service.webhook_events(), receipt, loaded);
             }
+            (Operation::Release(_), _) => self.service.permit_queue().wake(),
             (_, batch::Outcome::Amended(_)) => self.log_change(item, Some(outcome), loaded),
             (Operation::CheckInline(intent), batch::Outcome::Decided(decision))
                 if intent.charges() =>

@@ -31,6 +31,7 @@ use super::deadline::DeadlineClock;
 use super::local_fallback::Fallback;
 use super::memory_gate::MemoryGate;
 use super::new_keys::decide_new_key_item;
+use super::permit_denials::{deny_out_of_turn, deny_undecided};
 use super::request::{Intent, ItemStage, Operation, Owner, RefusedItem, Requests, ServiceView};
 
 /// The buffers and metric cells with which one frontend thread resolves and decides requests.
@@ -81,6 +82,15 @@ impl Decider {
     #[inline(always)]
     pub fn resolve_checks(&mut self, requests: &mut Requests, loaded: &LoadedPolicy) {
         requests.resolve_checks(loaded, &mut self.scratch, &|| self.service.now());
+        self.keep_waiters_in_order(requests, loaded);
+    }
+
+    /// Denies the resolved checks that must wait their turn for a permit.
+    #[inline(always)]
+    pub(super) fn keep_waiters_in_order(&self, requests: &mut Requests, loaded: &LoadedPolicy) {
+        if requests.has_attempts() {
+            deny_out_of_turn(&self.service, requests, loaded);
+        }
     }
 
     /// Returns how long to delay the response to an authentication attempt. Also counts invalid
@@ -296,6 +306,9 @@ impl Decider {
             }
         }
 
+        if requests.has_attempts() {
+            requests.mark_provisional_denials(run.clone(), loaded);
+        }
         self.count(requests, run.clone(), loaded);
         if self.service.state.totals().is_in_use() {
             complete_totals(&self.service, &mut self.scratch, requests, run.clone(), loaded);
@@ -414,7 +427,14 @@ impl Decider {
                 );
                 requests.item_mut(index).fail_open(error);
             }
-            Fallback::Fail(error) => requests.item_mut(index).fail(error),
+            Fallback::Fail(error) => {
+                if requests.item(index).is_waiting(loaded)
+                    && deny_undecided(service, requests, index, loaded, error)
+                {
+                    return true;
+                }
+                requests.item_mut(index).fail(error);
+            }
         }
 
         if requests.has_fallback_charges(index) {

@@ -192,6 +192,10 @@ impl FallbackDecider<'_> {
             return Fallback::Fail(CheckError::BadId(SessionError::Reused));
         }
 
+        if item.is_waiting(loaded) {
+            return Fallback::Fail(error);
+        }
+
         // A node that is leaving could never bill what it admits.
         if (self.leave_state.refuses_billable() || self.core.peers().is_removed())
             && item.affects_totals(self.core.state.totals())

@@ -28,6 +28,9 @@
 //! [`RequestBatch`](crate::RequestBatch), which does steps 2 and 3 in one call, and can park the
 //! response to a delayed request (`parking.rs`).
 //!
+//! A check that waits for a permit takes these steps once per attempt (`request/waiting.rs`), and is in
+//! `permit_queue.rs` in between.
+//!
 //! `billing/` maintains usage totals. Redis commands and scripts have no policy:
 //! `redis_requests.rs` passes them to the store, and `redis.rs` counts them.
 
@@ -69,6 +72,10 @@ mod parking;
 
 mod parking_slots;
 
+pub(super) mod permit_queue;
+
+mod permit_denials;
+
 pub(super) mod error;
 
 mod memory_gate;
@@ -99,6 +106,7 @@ use super::Service;
 use auth_throttle::AuthThrottle;
 use local_state::LocalState;
 use parking_slots::ParkingSlots;
+use permit_queue::{PermitQueue, PermitQueueState};
 
 pub use billing::absence_detector::AbsenceDetector;
 pub use billing::member_sync::MemberSync;
@@ -114,6 +122,8 @@ pub(super) struct CheckContext {
     local: LocalState,
     /// The responses to delayed requests that are not due yet.
     parked: Mutex<ParkingSlots>,
+    /// Never lock this while holding `parked`.
+    permit_queue: PermitQueueState,
     /// The longest time for which the HTTP port parks a response.
     http_park_max: OnceLock<Nanos>,
     idempotency_key_space: KeySpace,
@@ -130,6 +140,7 @@ impl CheckContext {
             auth_throttle: AuthThrottle::new(),
             local: LocalState::new(),
             parked: Mutex::default(),
+            permit_queue: PermitQueueState::default(),
             http_park_max: OnceLock::new(),
             idempotency_key_space: KeySpace::derive(seed, [&b"request id"[..]]),
             idempotency_ttls: OnceLock::new(),
@@ -158,6 +169,10 @@ impl Service {
             key_space: &self.check.idempotency_key_space,
             ttls: &self.check.idempotency_ttls,
         }
+    }
+
+    pub fn permit_queue(&self) -> PermitQueue<'_> {
+        PermitQueue(self)
     }
 
     pub fn local_fallback(&self) -> FallbackDecider<'_> {

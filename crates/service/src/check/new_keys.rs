@@ -78,6 +78,9 @@ pub(super) fn decide_new_key_item(
     if needs_reconciling || !item.is_check() || !item.is_charging() || item.has_step() {
         return None;
     }
+    if item.is_waiting(view.loaded) {
+        return None;
+    }
 
     let handle = item.handle(view.loaded)?;
     let (decision, reading) = decide_new_key(service, handle, charge, item.id(), view.pinned, now)?;

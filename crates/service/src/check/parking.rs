@@ -2,32 +2,36 @@
 //!
 //! A limit can allow a request after a [delay](tollkeeper_engine::delay). For HTTP and Envoy
 //! callers the node enforces the delay by *parking* the request: it withholds the response until
-//! the delay has passed.
+//! the delay has passed. A request that waits for a [permit](super::permit_queue) is parked in the same
+//! way, and decided again when its turn comes.
 //!
 //! A gateway that times out may fail open, so a request is parked only for as long as its gateway
 //! is known to wait. It also needs one of a bounded number of slots (see `parking_slots`).
 //! Otherwise the request is denied.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::{pending, poll_fn};
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tollkeeper_engine::charge::{Charge, Effect};
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::permit::PermitId;
-use tollkeeper_engine::time::Nanos;
+use tollkeeper_engine::time::{Nanos, Timestamp};
 use tollkeeper_platform::metrics::cells::Protocol;
-use tollkeeper_policy::Scratch;
+use tollkeeper_policy::{Handle, Policy, Scratch};
 
 use crate::observe::denial_log::AdviceTopic;
-use crate::{Service, lock};
+use crate::{LoadedPolicy, PermitWaiter, Service, lock};
 
 use super::billing::GapTime;
 use super::deferred_writes::DeferredWrites;
 use super::error::CheckError;
 use super::parking_slots::Waiter;
-use super::request::ItemOutcome;
+use super::request::{ItemOutcome, ItemView, WaitStage};
 use super::request_batch::RequestBatch;
 
 /// The maximum number of parking slots on a node. Envoy fails calls once 1,024 are open.
@@ -38,6 +42,10 @@ const CONNECTIONS_PER_PARKED: u64 = 4;
 
 /// How often a parked request checks whether the node is shutting down.
 const DRAIN_POLL_INTERVAL: Nanos = Nanos::from_millis(500);
+
+/// A check's last attempt is at the latest this one. Only a call with other requests keeps the outcomes
+/// of all attempts, so other checks have no such maximum.
+const ATTEMPTS_MAX: u32 = 256;
 
 /// A parking slot, which is released when the response is sent or the caller disconnects.
 struct ParkingGuard {
@@ -51,24 +59,146 @@ impl Drop for ParkingGuard {
     }
 }
 
+impl Service {
+    pub(super) fn try_acquire_parking_slot(&self, policy: &Policy, waiter: &Waiter) -> bool {
+        let slots_max =
+            PARKED_MAX.min(self.connections(Protocol::Http).max() / CONNECTIONS_PER_PARKED);
+        let mut slots = lock(&self.check.parked);
+        slots.set_policy(policy);
+        slots.try_acquire(waiter, slots_max)
+    }
+
+    /// Explains to operators that a check could not wait for a permit for lack of a slot.
+    pub(super) fn advise_on_full_parking(&self, item: ItemView<'_>, loaded: &LoadedPolicy) {
+        let charge = item.awaitable_charges(loaded).next();
+        if let Some(limit) =
+            charge.and_then(|(_, charge, _)| item.handle(loaded)?.limit(charge.limit))
+        {
+            let advice = || parking_advice(&limit.name, ParkingFailure::NoSlot);
+            self.denials().advise(AdviceTopic::Parking, self.now().time, advice);
+        }
+    }
+}
+
 impl RequestBatch {
-    /// Decides the batch, and then waits out the longest delay among its decisions.
+    /// Decides the batch, after waiting for a permit if necessary. Then waits out the longest delay
+    /// among its decisions.
     ///
-    /// `max_wait` returns how long the caller can wait, or `None` to use `--http-hold`.
+    /// `max_wait` returns how long the caller can wait, or `None` to use `--http-hold`. If the caller
+    /// leaves, drop the future.
     pub async fn decide_and_park(&mut self, max_wait: impl FnOnce() -> Option<Nanos>) {
+        self.decide_and_park_until(max_wait, pending()).await;
+    }
+
+    /// Like [`Self::decide_and_park`], for a frontend that never drops the future. Once `caller_left`
+    /// completes, a check stops waiting for a permit and keeps its provisional denial.
+    pub async fn decide_and_park_until(
+        &mut self,
+        max_wait: impl FnOnce() -> Option<Nanos>,
+        caller_left: impl Future<Output = ()>,
+    ) {
         let delays = |index| self.handle(index).is_some_and(|handle| handle.limits().has_delays());
         if !(0..self.len()).any(delays) {
             return self.decide().await;
         }
         // Boxing keeps the future small for checks that have no delay.
-        Box::pin(self.park(max_wait())).await;
+        Box::pin(self.park(max_wait(), DelayedBy::Node, caller_left)).await;
     }
 
-    /// Acquires one slot for the whole batch, counted against each key whose limit has a delay.
+    /// Decides the batch for a caller that applies a bucket's delay itself. A check still waits here for
+    /// a permit, for at most `--http-hold`.
+    pub async fn decide_and_await_permit(&mut self) {
+        if self.check_that_may_wait().is_none() {
+            return self.decide().await;
+        }
+        Box::pin(self.park(None, DelayedBy::Caller, pending())).await;
+    }
+
+    async fn park(
+        &mut self,
+        max_wait: Option<Nanos>,
+        delayed_by: DelayedBy,
+        caller_left: impl Future<Output = ()>,
+    ) {
+        let service = self.service();
+        let max_wait = max_wait.or(service.check.http_park_max.get().copied()).unwrap_or_default();
+        let may_park = max_wait != Nanos::ZERO && !service.is_draining();
+        let Some(index) = self.check_that_may_wait().filter(|_| may_park) else {
+            let slot = self.decide_with_slot(&service, max_wait, delayed_by).await;
+            return self.wait_out_delay(&service, slot).await;
+        };
+
+        let began_at = Instant::now();
+        let ticket = service.permit_queue().issue_ticket(service.now().time);
+        let caller_deadline = self.submission.caller_deadline;
+        self.set_wait_stage(index, WaitStage::First, ticket);
+        let (mut waiter, mut caller_left) = (None, pin!(caller_left));
+        let mut attempts = 0;
+        let slot = loop {
+            let resolved_under = Arc::clone(self.loaded());
+            let left =
+                Nanos::new(max_wait.get().saturating_sub(began_at.elapsed().as_nanos() as u64));
+            let slot = self.decide_with_slot(&service, left, delayed_by).await;
+            self.submission.caller_deadline = caller_deadline;
+            let item = self.item(index);
+            if item.has_waited()
+                && matches!(item.outcome(), ItemOutcome::Failed(CheckError::StaleHandle(_)))
+            {
+                self.restart_to_deny(index, resolved_under);
+                continue;
+            }
+            if item.next_attempt().is_none() {
+                break slot;
+            }
+
+            drop(slot);
+            waiter = PermitWaiter::enqueue(&service, waiter, item, self.loaded(), max_wait);
+            let Some(stage) = await_turn(&service, waiter.as_ref(), caller_left.as_mut()).await
+            else {
+                return;
+            };
+            attempts += u32::from(index > 0);
+            let stage = if attempts < ATTEMPTS_MAX { stage } else { WaitStage::Last };
+
+            // After a pause of the process, the caller may have given up long ago.
+            let is_overdue = began_at.elapsed()
+                > Duration::from_nanos(max_wait.get() + DRAIN_POLL_INTERVAL.get());
+            let current = service.loaded_arc();
+            let layout = |index, loaded| self.item(index).handle(loaded).map(Handle::layout);
+            let is_stale =
+                (0..=index).any(|index| layout(index, &current) != layout(index, self.loaded()));
+            if is_overdue || is_stale {
+                self.restart_to_deny(index, Arc::clone(self.loaded()));
+            } else {
+                self.restart_last(stage, current);
+            }
+        };
+
+        if let Some(waiter) = waiter {
+            waiter.finish(self.item(index), self.loaded());
+        }
+        self.wait_out_delay(&service, slot).await;
+    }
+
+    /// Returns the index of the batch's only check, if that comes last and its API has a concurrency
+    /// limit with `delay`.
+    fn check_that_may_wait(&self) -> Option<usize> {
+        let index = self.items().position(|item| item.is_check())?;
+        let has_waits = self.handle(index)?.limits().has_permit_waits();
+        (has_waits && index == self.len() - 1).then_some(index)
+    }
+
+    /// Prepares a last attempt that is denied without being applied, because its deadline has passed.
+    fn restart_to_deny(&mut self, index: usize, loaded: Arc<LoadedPolicy>) {
+        self.restart_last(WaitStage::Last, loaded);
+        self.item_mut(index).set_deadline(Timestamp::default());
+    }
+
+    /// Acquires one slot for the whole batch, counted against each key whose bucket has a delay.
     fn try_acquire_slot(&mut self, service: &Arc<Service>) -> Option<ParkingGuard> {
         let loaded = Arc::clone(self.loaded());
         let mut waiter = Waiter { api: 0, keys: BTreeSet::new() };
-        for index in 0..self.len() {
+        for index in self.restarted_from..self.len() {
             let Some(handle) =
                 self.item(index).handle(&loaded).filter(|handle| handle.limits().has_delays())
             else {
@@ -88,14 +218,8 @@ impl RequestBatch {
             waiter.api = handle.api_number();
         }
 
-        let slots_max =
-            PARKED_MAX.min(service.connections(Protocol::Http).max() / CONNECTIONS_PER_PARKED);
-        let mut slots = lock(&service.check.parked);
-        slots.set_policy(&loaded.policy);
-        if !slots.try_acquire(&waiter, slots_max) {
-            return None;
-        }
-        Some(ParkingGuard { service: Arc::clone(service), waiter })
+        let is_acquired = service.try_acquire_parking_slot(&loaded.policy, &waiter);
+        is_acquired.then(|| ParkingGuard { service: Arc::clone(service), waiter })
     }
 
     /// Fails the delayed requests and removes them from the bill. Returns their permits, which the
@@ -123,42 +247,61 @@ impl RequestBatch {
         permits
     }
 
-    async fn park(&mut self, max_wait: Option<Nanos>) {
-        let service = self.service();
-        let max_wait = max_wait.or(service.check.http_park_max.get().copied()).unwrap_or_default();
-        let may_park = max_wait != Nanos::ZERO && !service.is_draining();
-        let slot = if may_park { self.try_acquire_slot(&service) } else { None };
+    /// Decides the batch. Returns a slot if buckets were allowed to delay it for up to `max_wait`.
+    async fn decide_with_slot(
+        &mut self,
+        service: &Arc<Service>,
+        max_wait: Nanos,
+        delayed_by: DelayedBy,
+    ) -> Option<ParkingGuard> {
+        let delays =
+            |handle: &Handle| handle.limits().iter().any(|limit| limit.charging.delay.is_some());
+        let may_park = delayed_by == DelayedBy::Node
+            && max_wait != Nanos::ZERO
+            && !service.is_draining()
+            && (0..self.len()).any(|index| self.handle(index).is_some_and(delays));
+        let slot = if may_park { self.try_acquire_slot(service) } else { None };
         let lacks_slot = may_park && slot.is_none();
-        if slot.is_some() {
+        if delayed_by == DelayedBy::Node {
             for index in 0..self.len() {
-                self.item_mut(index).set_max_delay(max_wait);
+                self.item_mut(index).set_max_delay(if slot.is_some() {
+                    max_wait
+                } else {
+                    Nanos::ZERO
+                });
             }
         }
         self.decide().await;
 
+        for item in self.items().filter(|item| item.next_attempt().is_none()) {
+            let ItemOutcome::Decided { decision, limits, .. } = item.outcome() else { continue };
+            let limit =
+                decision.binding.and_then(|at| limits.get(at)).zip(item.handle(self.loaded()));
+            let limit = limit.and_then(|(at, handle)| handle.limits().get(usize::from(*at)));
+            let Some(limit) = limit.filter(|_| decision.verdict == Verdict::Deny) else { continue };
+            let delay = limit.charging.delay.filter(|_| delayed_by == DelayedBy::Node);
+            let permit_wait = limit.charging.permit_wait.filter(|_| item.wait_stage().is_none());
+            let parking_failure = match delay.or(permit_wait) {
+                Some(_) if lacks_slot => ParkingFailure::NoSlot,
+                Some(delay) if delay > max_wait => ParkingFailure::GatewayTimeout,
+                _ => continue,
+            };
+            let advice = || parking_advice(&limit.name, parking_failure);
+            service.denials().advise(AdviceTopic::Parking, decision.now.time, advice);
+        }
+        slot
+    }
+
+    async fn wait_out_delay(&mut self, service: &Service, slot: Option<ParkingGuard>) {
+        let Some(slot) = slot else { return };
         let mut delay = Nanos::ZERO;
         // Date fallback decisions now, because the node may catch up while they are parked.
         let mut gap_times = BTreeMap::new();
-        for index in 0..self.len() {
-            let ItemOutcome::Decided { decision, limits, .. } = self.item(index).outcome() else {
-                continue;
-            };
+        for (index, item) in self.items().enumerate() {
+            let ItemOutcome::Decided { decision, .. } = item.outcome() else { continue };
             delay = delay.max(decision.delay);
-            if decision.delay != Nanos::ZERO && self.item(index).fallback_cause().is_some() {
-                gap_times.insert(index, GapTime::for_fallback(&service, decision.now));
-            }
-            let limit = decision.binding.and_then(|at| limits.get(at)).zip(self.handle(index));
-            let limit = limit.and_then(|(at, handle)| handle.limits().get(usize::from(*at)));
-            if let Some(limit) = limit.filter(|_| decision.verdict == Verdict::Deny)
-                && limit.charging.delay.is_some_and(|delay| delay > max_wait || lacks_slot)
-            {
-                let parking_failure = if lacks_slot {
-                    ParkingFailure::NoSlot
-                } else {
-                    ParkingFailure::GatewayTimeout
-                };
-                let advice = || parking_advice(&limit.name, parking_failure);
-                service.denials().advise(AdviceTopic::Parking, decision.now.time, advice);
+            if decision.delay != Nanos::ZERO && item.fallback_cause().is_some() {
+                gap_times.insert(index, GapTime::for_fallback(service, decision.now));
             }
         }
 
@@ -180,6 +323,33 @@ impl RequestBatch {
         }
         drop(slot);
     }
+}
+
+/// Waits until a check should make its next attempt, and returns that attempt's stage. Returns `None` if
+/// the caller leaves first.
+async fn await_turn(
+    service: &Service,
+    waiter: Option<&PermitWaiter>,
+    mut caller_left: Pin<&mut impl Future<Output = ()>>,
+) -> Option<WaitStage> {
+    while let Some(waiter) = waiter.filter(|_| !service.is_draining()) {
+        let mut ready = pin!(waiter.ready(Duration::from_nanos(DRAIN_POLL_INTERVAL.get())));
+        let is_ready = poll_fn(|context| match caller_left.as_mut().poll(context) {
+            Poll::Ready(()) => Poll::Ready(None),
+            Poll::Pending => ready.as_mut().poll(context).map(Some),
+        });
+        if is_ready.await? {
+            return Some(waiter.stage());
+        }
+    }
+    Some(WaitStage::Last)
+}
+
+/// Who waits out the delay of a bucket.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DelayedBy {
+    Node,
+    Caller,
 }
 
 /// The reason that a request was denied instead of parked.

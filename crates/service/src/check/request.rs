@@ -32,6 +32,8 @@ mod api_restrictions;
 
 mod request_rate;
 
+mod waiting;
+
 use core::ops::{Deref, Range};
 use core::pin::Pin;
 use std::sync::Arc;
@@ -51,7 +53,7 @@ use tollkeeper_engine::time::{Nanos, Now, Timestamp};
 use tollkeeper_policy::{Handle, Request, RequestPart};
 
 use crate::operator::change_queue::PendingSave;
-use crate::{Author, CheckError};
+use crate::{Author, CheckError, Ticket};
 
 use api_restrictions::{ApiRestrictions, RestrictedItem};
 use inputs::{Inputs, StoredPart};
@@ -67,6 +69,7 @@ pub(super) use no_capacity::RefusedItem;
 pub use outcome::{ItemOutcome, LogPosition, PartOutcome};
 pub use request_rate::RequestRate;
 pub use resolve::ServiceView;
+pub use waiting::{NextAttempt, WaitStage};
 
 /// A callback that lends the request behind the charge at a given index to a visitor.
 pub(super) type WithRequest<'a> = &'a dyn Fn(usize, &mut dyn FnMut(&Request<'_>));
@@ -97,6 +100,10 @@ pub struct Requests {
     /// Charges that went to local fallback counters because the table was full.
     fallback_charges: Vec<FallbackCharges>,
     api_restrictions: ApiRestrictions,
+    /// The index and the ticket of each check that may wait for a permit, in ascending order.
+    tickets: Vec<(usize, Ticket)>,
+    /// The items before this index were finished by an earlier attempt.
+    pub(super) restarted_from: usize,
 }
 
 /// The state of submitting the items to the log.
@@ -200,6 +207,8 @@ impl Requests {
         self.changes.before.clear();
         self.fallback_charges.clear();
         self.api_restrictions.clear();
+        self.tickets.clear();
+        self.restarted_from = 0;
         self.submission.caller_deadline = None;
         self.calendar_time = None;
         self.changes.pending_save = None;
@@ -309,6 +318,7 @@ impl Requests {
     /// Removes the item at `index`, which must be the last one.
     pub fn remove_last(&mut self, index: usize) {
         self.items.truncate(index);
+        self.tickets.retain(|(other, _)| *other < index);
     }
 
     pub(super) fn set_pending_save(&mut self, save: PendingSave) {

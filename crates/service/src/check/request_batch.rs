@@ -25,7 +25,7 @@ use crate::{
 use super::decide::Decider;
 use super::denial_shortcut::RecentDenials;
 use super::pipeline::RequestPipeline;
-use super::request::{PartOutcome, Requests};
+use super::request::{PartOutcome, Requests, WaitStage};
 
 /// How many empty [`Requests`] a thread keeps for reuse. In a cluster, each of its connections may
 /// have a batch waiting.
@@ -181,6 +181,12 @@ impl RequestBatch {
         &self.pipeline.loaded
     }
 
+    /// Makes the last item, a check with a provisional denial, its next attempt under `loaded`.
+    pub(super) fn restart_last(&mut self, stage: WaitStage, loaded: Arc<LoadedPolicy>) {
+        self.pipeline.loaded = loaded;
+        self.deref_mut().restart_last(stage);
+    }
+
     /// Returns an empty batch with the same decider.
     pub(super) fn sibling(&self) -> Self {
         Self::new(&self.decider)
@@ -259,10 +265,11 @@ fn begin<F: FnMut() -> Now>(
     clock: &mut DecisionClock<F>,
 ) -> bool {
     pipeline.read_at = clock.now().time;
-    for index in 0..requests.len() {
+    for index in requests.restarted_from..requests.len() {
         // An error is stored in the item.
         let _ = decider.resolve(requests, index, &pipeline.loaded);
     }
+    decider.keep_waiters_in_order(requests, &pipeline.loaded);
 
     if let Some(within) = decider.service.check.local.decision_timeout.get()
         && matches!(decider.cells.protocol(), Protocol::Http | Protocol::Resp)

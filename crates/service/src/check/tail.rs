@@ -37,7 +37,7 @@ impl Decider {
         let caller = caller.unwrap_or(Caller::internal(protocol));
         let tail = self.service.tail();
         tail.for_each_watcher(&mut |sender| {
-            for item in requests.items() {
+            for item in requests.items().skip(requests.restarted_from) {
                 if let Some(kind) = request_kind(item, protocol) {
                     FinishedItem { tail, caller, kind, item, loaded }.send(sender);
                 }
@@ -71,6 +71,7 @@ impl Tail<'_> {
 fn request_kind(item: ItemView<'_>, protocol: Protocol) -> Option<RequestKind> {
     Some(match *item.operation() {
         Operation::OpenSession { .. } => return None,
+        _ if item.next_attempt().is_some() => return None,
         // These are Redis commands without a policy, such as `CL.THROTTLE` and `DEL`.
         Operation::CheckInline(_) | Operation::AmendInline(..) if protocol == Protocol::Resp => {
             return None;
@@ -221,6 +222,9 @@ impl FinishedItem<'_> {
                 line.permit = decision.permit.map(|permit| selection.hash_id(permit.id.0));
                 line.delay_ms = (decision.delay != Nanos::ZERO)
                     .then(|| decision.delay.get().div_ceil(1_000_000));
+                let ticket = item.ticket().filter(|_| item.has_waited());
+                let waited = ticket.and_then(|ticket| ticket.age(decision.now.time));
+                line.waited_ms = waited.map(|waited| waited.get().div_ceil(1_000_000));
                 match handle {
                     Some(handle) => self.add_decision(handle, part, decision, &mut line),
                     None => line.limits = readings.iter().map(inline_limit).collect(),

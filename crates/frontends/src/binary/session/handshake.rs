@@ -34,6 +34,7 @@ impl Session {
     pub fn begin_drain(&mut self, grace_millis: u32, out: &mut Vec<u8>) {
         match self.state {
             SessionState::Open => {
+                self.end_waits(out);
                 self.state = SessionState::Draining;
                 let goaway = GoAway { code: Code::ShuttingDown, grace_millis, message: STOPPING };
                 // The message is constant, and fits in a frame.
@@ -86,6 +87,8 @@ impl Session {
                             message.flags.contains(Flags::RETRIES).then_some(DEFAULT_RETRY_TIMEOUT);
                         self.wants_subjects = message.flags.contains(Flags::SUBJECTS);
                         self.may_reorder = message.flags.contains(Flags::MAY_REORDER);
+                        self.permit_waits =
+                            message.flags.contains(Flags::PERMIT_WAITS).then(Box::default);
                         // The names in this reply are short, so encoding cannot fail.
                         let _ = queue.push_encoded(|out| reply.encode(Envelope::Call(call), out));
                         return true;

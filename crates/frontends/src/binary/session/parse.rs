@@ -17,6 +17,7 @@ use tollkeeper_protocol::response::{ErrorAnswer, PingAnswer};
 use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::trailer::Trailer;
 use tollkeeper_protocol::usage::{Usage, UsageAnswer};
+use tollkeeper_protocol::wait::{Ticket, Wait};
 use tollkeeper_protocol::{Envelope, Flags, Frame, Message, Op, RequestId};
 use tollkeeper_service::{
     Attempt, BadChargeTime, Intent, Item, LoadedPolicy, Requests, UnservedCause,
@@ -48,6 +49,18 @@ struct Options {
     timeout: Option<u64>,
 }
 
+/// Whether a check may wait for a permit, if its connection and its flags allow that.
+#[derive(Clone, Copy)]
+enum Waiting {
+    /// The request is a PEEK or an item of a BATCH.
+    Never,
+    MayBegin,
+    Resumed(Ticket),
+}
+
+/// The flags of a CHECK that announce data after its body.
+const SUFFIX_FLAGS: Flags = Flags::TRAILER.union(Flags::RESUMED);
+
 impl Session {
     /// Queues one frame. Returns whether the frame gets a reply.
     #[inline(always)]
@@ -58,7 +71,8 @@ impl Session {
         frame: Frame<'_>,
     ) -> bool {
         let (call, message) = (frame.header.call, frame.message());
-        if message.op != Op::CHECK || Trailer::is_in(&message) || self.state != SessionState::Open {
+        let has_suffix = message.flags.without(SUFFIX_FLAGS) != message.flags;
+        if message.op != Op::CHECK || has_suffix || self.state != SessionState::Open {
             cold_path();
             // Lending a copy lets `frame` stay in registers.
             return self.parse_other_frame(queue, context, &{ frame });
@@ -66,7 +80,7 @@ impl Session {
 
         let message = Message { op: Op::CHECK, ..message };
         let added = match request::Check::decode(&message, request::Intent::Charge) {
-            Ok(check) => self.add_check(queue, context, call, &message, &check),
+            Ok(check) => self.add_check(queue, context, call, &message, &check, Waiting::MayBegin),
             Err(error) => refuse(RequestError::Decode(error)),
         };
         if let Err(error) = added {
@@ -77,7 +91,7 @@ impl Session {
         true
     }
 
-    /// Queues any frame but a CHECK without a trailer in an open session.
+    /// Queues any frame but a CHECK without a trailer or ticket in an open session.
     #[inline(never)]
     fn parse_other_frame<F: FnMut() -> Now>(
         &mut self,
@@ -89,9 +103,28 @@ impl Session {
             return self.parse_frame_when_not_open(queue, context, frame);
         }
 
-        let (call, message) = (frame.header.call, frame.message());
+        let (call, mut message) = (frame.header.call, frame.message());
+        let waiting = match message.op {
+            Op::CHECK if self.permit_waits.is_some() => Ticket::take(&mut message, Flags::RESUMED)
+                .map_or(Waiting::MayBegin, Waiting::Resumed),
+            _ => Waiting::Never,
+        };
         let parsed = match message.op {
-            _ if Trailer::is_in(&message) => self.parse_with_trailer(queue, context, frame),
+            _ if Trailer::is_in(&message) => {
+                self.parse_with_trailer(queue, context, call, message, waiting)
+            }
+            Op::CHECK => {
+                Request::decode(&message).map_err(RequestError::Decode).and_then(|request| {
+                    self.add_request(queue, context, call, &message, &request, waiting)
+                })
+            }
+            Op::WAIT if let Some(waits) = &mut self.permit_waits => {
+                Wait::decode(&message).map_err(RequestError::Decode).map(|wait| {
+                    if let Some(answer) = waits.hold(call, wait) {
+                        queue.push_encoded(|out| answer.encode(Envelope::Call(call), out));
+                    }
+                })
+            }
             Op::USAGE => self.handle_usage(queue, context, frame),
             _ => self.parse_request(queue, context, call, &message),
         };
@@ -109,9 +142,10 @@ impl Session {
         &mut self,
         queue: &mut ReplyQueue,
         context: &mut SessionContext<'_, F>,
-        frame: &Frame<'_>,
+        call: u64,
+        mut message: Message<'_>,
+        waiting: Waiting,
     ) -> Result<(), RequestError> {
-        let mut message = frame.message();
         let Trailer { request_id, charged_wall_nanos } =
             Trailer::take(&mut message).map_err(RequestError::Decode)?;
         let request = Request::decode(&message).map_err(RequestError::Decode)?;
@@ -126,7 +160,7 @@ impl Session {
         let refund = refund.transpose().map_err(RequestError::ChargeTime)?;
 
         let at = queue.requests.len();
-        self.add_request(queue, context, frame.header.call, &message, &request)?;
+        self.add_request(queue, context, call, &message, &request, waiting)?;
         if let Some(refund) = refund {
             queue.requests.item_mut(at).set_amend(refund);
             // A failure is recorded in the item.
@@ -247,7 +281,7 @@ impl Session {
             }
             Request::Batch(batch) => self.parse_batch(queue, context, call, message, batch),
             Request::Hello(_) => return Err(RequestError::DuplicateHello),
-            _ => return self.add_request(queue, context, call, message, request),
+            _ => return self.add_request(queue, context, call, message, request, Waiting::Never),
         }
         Ok(())
     }
@@ -267,9 +301,9 @@ impl Session {
         queue.replies.push(QueuedReply { call_id, source, op: message.op });
 
         for item in batch.items {
-            let added = decode_item(&item)
-                .map_err(RequestError::Decode)
-                .and_then(|request| self.add_request(queue, context, call_id, &item, &request));
+            let added = decode_item(&item).map_err(RequestError::Decode).and_then(|request| {
+                self.add_request(queue, context, call_id, &item, &request, Waiting::Never)
+            });
             if let Err(error) = added {
                 self.protocol_errors += usize::from(error.code().is_protocol_error());
                 context.tail_error(&self.client, item.op, error);
@@ -291,6 +325,7 @@ impl Session {
         call_id: u64,
         message: &Message<'_>,
         check: &request::Check<'_>,
+        waiting: Waiting,
     ) -> Result<(), RequestError> {
         let access = self.client.cached_access();
         check_permissions(access, message.op)?;
@@ -309,6 +344,20 @@ impl Session {
             // The client does the waiting, so only the policy bounds the delay.
             item.set_max_delay(Nanos::new(u64::MAX));
         }
+        let is_attempt = match waiting {
+            Waiting::Never => false,
+            Waiting::MayBegin => {
+                handle.limits().has_permit_waits() && message.flags.contains(Flags::CAN_WAIT)
+            }
+            Waiting::Resumed(_) => true,
+        };
+        if is_attempt && let Some(waits) = &self.permit_waits {
+            cold_path();
+            let resumed = if let Waiting::Resumed(ticket) = waiting { Some(ticket) } else { None };
+            let (service, now) = (&context.decider.service, context.clock.now().time);
+            let (stage, ticket) = waits.begin_attempt(service, resumed, self.retry_timeout, now);
+            queue.requests.set_wait_stage(at, stage, ticket);
+        }
         let options = Options { form: check.form, tied: check.tied, timeout: check.deadline_nanos };
         self.enqueue(queue, context, call_id, message, at, options)
     }
@@ -322,9 +371,10 @@ impl Session {
         call_id: u64,
         message: &Message<'_>,
         request: &Request<'_>,
+        waiting: Waiting,
     ) -> Result<(), RequestError> {
         if let Request::Check(check) = request {
-            return self.add_check(queue, context, call_id, message, check);
+            return self.add_check(queue, context, call_id, message, check, waiting);
         }
 
         let access = self.client.cached_access();

@@ -51,6 +51,7 @@ impl Session {
         out: &mut Vec<u8>,
     ) {
         let has_additions = !with_trailers.is_empty()
+            || requests.has_attempts()
             || self.wants_subjects && context.view.loaded.policy.has_accounts_or_tiers();
         let mut encoded_from = 0;
         let mut replies = replies.iter();
@@ -85,6 +86,14 @@ impl Session {
                         && with_trailers.binary_search(&(index as usize)).is_ok()
                     {
                         context.append_trailer(requests, index as usize, start, out);
+                    }
+                    if let ReplySource::Request { index, .. } = reply.source
+                        && requests.has_attempts()
+                        && let Some(waits) = &mut self.permit_waits
+                    {
+                        let (service, loaded) = (&context.decider.service, context.view.loaded);
+                        let item = requests.item(index as usize);
+                        waits.end_attempt(service, item, loaded, self.retry_timeout, start, out);
                     }
                 }
             }

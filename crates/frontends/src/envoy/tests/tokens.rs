@@ -44,8 +44,15 @@ impl TestClient {
     ) -> Result<R, CallError> {
         let (access, from) = (Access::anonymous(permissions), Ipv4Addr::LOCALHOST.into());
         let body = frame(message).into();
-        let reply =
-            block_on(session::dispatch(&self.decider, &access, from, path, &body, late_at))?;
+        let reply = block_on(session::dispatch(
+            &self.decider,
+            &access,
+            from,
+            path,
+            &body,
+            late_at,
+            std::future::pending(),
+        ))?;
         decode(unframe(&reply.body)?)
     }
 

@@ -21,6 +21,7 @@ pub struct Limits {
     has_notifications: bool,
     has_totals: bool,
     has_delays: bool,
+    has_permit_waits: bool,
     has_shares: bool,
     has_chains: bool,
     has_payments: bool,
@@ -30,12 +31,14 @@ pub struct Limits {
 
 impl Limits {
     pub(crate) fn new(list: Vec<Limit>, by_api_index: Box<[Option<u16>]>) -> Self {
+        let has_permit_waits = list.iter().any(|limit| limit.charging.permit_wait.is_some());
         Self {
             id: LimitsId::unique(),
             follows_calendar: list.iter().any(|limit| limit.capacity.calendar.is_some()),
             has_notifications: list.iter().any(|limit| !limit.alerts.notify.is_empty()),
             has_totals: list.iter().any(|limit| limit.retention.keep.is_some()),
-            has_delays: list.iter().any(|limit| limit.charging.delay.is_some()),
+            has_delays: has_permit_waits || list.iter().any(|limit| limit.charging.delay.is_some()),
+            has_permit_waits,
             has_shares: list.iter().any(|limit| limit.share.is_some()),
             has_chains: list.iter().any(|limit| limit.chain.is_in_chain()),
             has_payments: list.iter().any(Limit::is_payment),
@@ -74,12 +77,18 @@ impl Limits {
         self.follows_calendar
     }
 
+    /// Returns whether any bucket or concurrency limit has a `delay`.
     #[inline]
     pub fn has_delays(&self) -> bool {
         self.has_delays
     }
 
-    /// Lets charges on limits with `delay` wait for that long, but at most `max_delay`. Without
+    #[inline]
+    pub fn has_permit_waits(&self) -> bool {
+        self.has_permit_waits
+    }
+
+    /// Lets charges on buckets with `delay` wait for that long, but at most `max_delay`. Without
     /// this call they deny like any other charge. `limits` has the limit index of each charge.
     pub fn apply_delays(&self, max_delay: Nanos, charges: &mut [Charge], limits: &[u16]) {
         for (charge, index) in charges.iter_mut().zip(limits) {

@@ -12,6 +12,8 @@ use tollkeeper_policy::Resolved;
 
 use crate::CheckError;
 
+use super::waiting::{NextAttempt, WaitStage};
+
 /// How often an item is retried unchanged after the table was full, if all its counters appear to
 /// exist. Another request may have just created them.
 const CAPACITY_RETRIES_MAX: u8 = 2;
@@ -136,7 +138,10 @@ pub struct Item {
     attempt: Attempt,
     is_tied_to_connection: bool,
     is_id_optional: bool,
+    /// `None` unless the item is an attempt of a check that may wait for a permit.
+    wait_stage: Option<WaitStage>,
 
+    next_attempt: Option<NextAttempt>,
     is_from_share: bool,
     is_denied_by_table: bool,
     fallback_cause: Option<CheckError>,
@@ -178,6 +183,10 @@ impl Item {
     #[inline]
     pub fn set_id_optional(&mut self) {
         self.is_id_optional = true;
+    }
+
+    pub(in crate::check) fn set_wait_stage(&mut self, stage: WaitStage) {
+        self.wait_stage = Some(stage);
     }
 
     /// Sets an idempotency key that the caller chose. A peek ignores the key.
@@ -233,6 +242,8 @@ impl Item {
             attempt: Attempt::Unmarked,
             is_tied_to_connection: false,
             is_id_optional: false,
+            wait_stage: None,
+            next_attempt: None,
             is_from_share: false,
             is_denied_by_table: false,
             fallback_cause: None,
@@ -312,6 +323,28 @@ impl Item {
     #[inline]
     pub(in crate::check) fn finish(&mut self, outcome: usize) {
         self.stage = ItemStage::Counted(outcome);
+    }
+
+    /// Records that the item's denial does not end its check.
+    pub(super) fn mark_provisional(&mut self, next: NextAttempt) {
+        self.next_attempt = Some(next);
+    }
+
+    /// Turns a finished attempt into the next one, which has the same options and is not yet resolved.
+    pub(super) fn restart(&mut self, stage: WaitStage) {
+        let mut operation = self.operation.clone();
+        if let Operation::Check { resolved, .. } = &mut operation {
+            *resolved = None;
+        }
+        *self = Self {
+            deadline: self.deadline,
+            max_delay: self.max_delay,
+            attempt: self.attempt,
+            is_tied_to_connection: self.is_tied_to_connection,
+            is_id_optional: self.is_id_optional,
+            wait_stage: Some(stage),
+            ..Self::new(operation, self.handle, self.charges.start..self.charges.start)
+        };
     }
 
     pub(in crate::check) fn fail_open(&mut self, error: CheckError) {
@@ -501,6 +534,17 @@ impl Item {
     #[inline]
     pub(in crate::check) fn is_id_optional(&self) -> bool {
         self.is_id_optional
+    }
+
+    #[inline]
+    pub(in crate::check) fn wait_stage(&self) -> Option<WaitStage> {
+        self.wait_stage
+    }
+
+    /// Returns `None` unless the item has a provisional denial.
+    #[inline]
+    pub fn next_attempt(&self) -> Option<NextAttempt> {
+        self.next_attempt
     }
 
     /// Returns whether a check was allowed from a quota share, before it was replicated.

@@ -75,13 +75,18 @@ impl<'a> RefusedItem<'a> {
             service.refused_keys.record(self.requests.charges[charge.charge_index].limit, now.time);
         }
 
-        // If one limit of a payment were omitted, another would pay in its place.
-        if unallocated.iter().any(|charge| self.requests.charges[charge.charge_index].is_payment())
+        let item = self.requests.item(self.index);
+        let Some(handle) = item.handle(view.loaded) else { return false };
+        // If one limit of a payment were omitted, another would pay in its place. Without the limit that
+        // it waits for, the whole queue would pass.
+        let is_required = |charge: &Charge| {
+            charge.is_payment() || item.has_waited() && handle.permit_wait(charge).is_some()
+        };
+        if unallocated.iter().any(|charge| is_required(&self.requests.charges[charge.charge_index]))
         {
             return false;
         }
 
-        let Some(handle) = self.requests.item(self.index).handle(view.loaded) else { return false };
         let is_unallocated = |position| {
             unallocated.iter().any(|charge| charge.charge_index == range.start + position)
         };

@@ -23,6 +23,7 @@ use crate::{CheckError, LoadedPolicy};
 use super::amendment::Amendment;
 use super::inputs::Inputs;
 use super::request_rate::unify_quotas;
+use super::waiting::adapt_charges;
 use super::{Item, ItemStage, ItemView, Operation, Requests};
 
 /// The policy and the pinned table that a batch of requests is resolved and decided against. A
@@ -125,8 +126,9 @@ impl Requests {
         context: &Context<'_>,
         scratch: &mut Scratch,
     ) -> usize {
+        let has_extras =
+            handle.limits().has_chains() || handle.limits().has_delays() || self.has_attempts();
         let Self { items, inputs, charges, limits, .. } = self;
-        let has_extras = handle.limits().has_chains() || handle.limits().has_delays();
         let mut count = 0;
         for item in &mut items[indexes] {
             if !item.is_unresolved_check() || item.handle != handle.number() || item.has_step() {
@@ -411,12 +413,13 @@ impl Requests {
 
 /// Lets the limits of a resolved check delay it, if its caller can wait.
 fn apply_delays(item: &Item, handle: &Handle, charges: &mut [Charge], limits: &[u16]) {
-    if let Some(resolved) = item.resolved()
-        && handle.limits().has_delays()
-        && item.max_delay() != MaxDelay::NONE
-    {
-        let (charges, limits) = (&mut charges[resolved.charges()], &limits[resolved.limits()]);
+    let Some(resolved) = item.resolved() else { return };
+    let (charges, limits) = (&mut charges[resolved.charges()], &limits[resolved.limits()]);
+    if handle.limits().has_delays() && item.max_delay() != MaxDelay::NONE {
         handle.limits().apply_delays(item.max_delay().duration(), charges, limits);
+    }
+    if let Some(stage) = item.wait_stage() {
+        adapt_charges(stage, handle, charges);
     }
 }
 

@@ -53,6 +53,9 @@ pub struct TailLine {
     pub descriptor: Option<(usize, usize)>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delay_ms: Option<u64>,
+    /// How long the check has waited for a permit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waited_ms: Option<u64>,
     /// A keyed hash of the permit's id.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub permit: Option<String>,

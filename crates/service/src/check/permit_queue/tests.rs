@@ -1,0 +1,298 @@
+//! Tests waiting for permits through [`RequestBatch`], in simulated time.
+
+use std::sync::Mutex;
+
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::permit::PermitId;
+use tollkeeper_engine::time::UtcTime;
+use tollkeeper_platform::clock::Clock;
+use tollkeeper_platform::metrics::cells::{OutcomeLabel, Protocol};
+use tollkeeper_policy::{Policy, Request, Source};
+
+use crate::tests::Log;
+use crate::{Intent, RawIdempotencyKey, RequestBatch, SharedDecider};
+
+use super::*;
+
+const SEED: Seed = Seed::new([7; 16]);
+const SLOTS: &str = "slots = { per = ['team'], concurrent = 2, lease = '2min', delay = '10s' }";
+
+fn compile(limits: &str) -> Policy {
+    let text = &format!("schema = 1\n[api.a]\n[api.a.limit]\n{limits}");
+    Policy::compile(&[Source { name: "p", text }], &SEED).unwrap()
+}
+
+#[derive(Clone)]
+struct Node {
+    service: Arc<Service>,
+    log: Option<Arc<Log>>,
+    decider: Arc<SharedDecider>,
+    /// The numbers of the checks that were allowed, in that order.
+    allowed: Arc<Mutex<Vec<u32>>>,
+}
+
+#[derive(Clone, Copy)]
+struct Check {
+    number: u32,
+    team: &'static str,
+    cost: u64,
+    key: Option<&'static str>,
+    max_wait: Nanos,
+}
+
+const CHECK: Check =
+    Check { number: 0, team: "t", cost: 1, key: None, max_wait: Nanos::from_secs(60) };
+
+/// What a caller was told: its permit if it was allowed.
+type Told = Option<Option<PermitId>>;
+
+impl Node {
+    fn new(limits: &str, is_in_cluster: bool) -> Self {
+        let loaded =
+            LoadedPolicy::new(compile(limits), "a test".to_owned(), UtcTime::from_nanos(0));
+        let service = Service::new(1000, 4096, [9; 16], &SEED, Clock::start(), loaded).unwrap();
+        let log = is_in_cluster.then(|| Log::decides_for(&service));
+        let decider = SharedDecider::new(Protocol::Http, &service);
+        Self { service, log, decider, allowed: Arc::default() }
+    }
+
+    fn batch(&self, check: Check, intent: Intent) -> RequestBatch {
+        let mut batch = RequestBatch::new(&self.decider);
+        let loaded = Arc::clone(batch.loaded());
+        let handle = loaded.policy.find_handle("a", None).unwrap();
+        let mut values = vec![None; handle.slots().len()];
+        values[handle.slot("team").unwrap()] = Some(check.team.as_bytes());
+        batch.check(handle, &Request { values: &values, costs: &[check.cost] }, intent);
+        if let Some(key) = check.key {
+            let key = RawIdempotencyKey { principal: "", text: key.as_bytes() };
+            batch.set_last_idempotency_key(handle, key).unwrap();
+        }
+        batch
+    }
+
+    /// Starts a check, and lets it run until it is decided or waits.
+    async fn start(&self, check: Check) -> JoinHandle<Told> {
+        let (mut batch, allowed) = (self.batch(check, Intent::Charge), Arc::clone(&self.allowed));
+        let task = tokio::spawn(async move {
+            batch.decide_and_park(|| Some(check.max_wait)).await;
+            let ItemOutcome::Decided { decision, .. } = batch.item(0).outcome() else {
+                panic!("{:?}", batch.item(0).outcome())
+            };
+            (decision.verdict == Verdict::Allow).then(|| {
+                lock(&allowed).push(check.number);
+                decision.permit.map(|permit| permit.id)
+            })
+        });
+        sleep(Duration::from_millis(1)).await;
+        task
+    }
+
+    async fn acquire(&self, check: Check) -> PermitId {
+        self.start(check).await.await.unwrap().unwrap().unwrap()
+    }
+
+    async fn release(&self, permit: PermitId) {
+        let mut batch = RequestBatch::new(&self.decider);
+        batch.release(permit);
+        batch.decide().await;
+    }
+
+    async fn used(&self, limit: &str) -> u64 {
+        let mut batch = self.batch(CHECK, Intent::Peek);
+        batch.decide().await;
+        let (item, handle) = (batch.item(0), batch.handle(0).unwrap());
+        let index = handle.limits().named(limit).next().unwrap();
+        item.readings()[item.limits().iter().position(|other| *other == index).unwrap()].used()
+    }
+
+    /// Returns the number of waiters, and of the waits with each outcome.
+    fn waits(&self) -> (usize, [u64; 4]) {
+        let (waiters, waits) = self.service.permit_queue().stats();
+        (waiters, WaitOutcome::ALL.map(|outcome| waits.count(outcome)))
+    }
+
+    fn allows_and_denials(&self) -> [u64; 2] {
+        let api = self.service.loaded().policy.find_handle("a", None).unwrap().api_number();
+        [OutcomeLabel::Allow, OutcomeLabel::Deny]
+            .map(|outcome| self.service.cells().checks(api, outcome))
+    }
+}
+
+fn nodes(limits: &str) -> [Node; 2] {
+    [false, true].map(|is_in_cluster| Node::new(limits, is_in_cluster))
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiters_are_allowed_in_order_of_arrival_and_counted_once() {
+    for node in nodes(SLOTS) {
+        let mut permits = vec![node.acquire(CHECK).await, node.acquire(CHECK).await];
+        let mut waiters = Vec::new();
+        for number in 1..=6 {
+            let key = (number % 2 == 0).then_some(["a", "b", "c", "d"][number as usize / 2]);
+            waiters.push(node.start(Check { number, key, ..CHECK }).await);
+        }
+        assert_eq!(node.waits(), (6, [0; 4]));
+
+        for waiter in waiters {
+            node.release(permits.remove(0)).await;
+            // A newcomer must not take the free permit.
+            let newcomer = Check { number: 9, max_wait: Nanos::from_secs(1), ..CHECK };
+            node.start(newcomer).await.abort();
+            permits.push(waiter.await.unwrap().unwrap().unwrap());
+            assert_eq!(node.used("slots").await, 2);
+        }
+        sleep(SCAN_INTERVAL).await;
+        assert_eq!(*lock(&node.allowed), [0, 0, 1, 2, 3, 4, 5, 6]);
+        assert_eq!((node.allows_and_denials(), node.waits()), ([8, 0], (0, [6, 0, 0, 6])));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_ends_at_the_delay_or_when_the_caller_gives_up() {
+    for node in nodes(SLOTS) {
+        node.acquire(Check { cost: 2, ..CHECK }).await;
+        for (max_wait, expected) in [(60_000, 10_000), (700, 700), (0, 0)] {
+            let began_at = Instant::now();
+            let waiter =
+                node.start(Check { max_wait: Nanos::from_millis(max_wait), ..CHECK }).await;
+            assert_eq!(waiter.await.unwrap(), None);
+            let waited = began_at.elapsed().as_millis() as u64;
+            assert!(waited.abs_diff(expected) < 100, "{max_wait}: {waited}");
+        }
+        assert_eq!((node.allows_and_denials(), node.waits()), ([1, 3], (0, [0, 2, 0, 0])));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiters_add_no_log_entries() {
+    let node = Node::new(SLOTS, true);
+    node.acquire(Check { cost: 2, ..CHECK }).await;
+    let batches = node.log.as_ref().unwrap().batches();
+    for _ in 0..200 {
+        node.start(CHECK).await;
+    }
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!((node.waits().0, node.log.as_ref().unwrap().batches()), (200, batches));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_check_waits_only_for_permits_that_it_can_get() {
+    let rate = "rate = { per = ['team'], fixed = '3/day', align = 'first' }";
+    for node in nodes(&format!("{SLOTS}\n{rate}")) {
+        let permit = node.acquire(Check { cost: 2, ..CHECK }).await;
+        // The first never fits, and the second is also over the other limit.
+        for cost in [3, 2] {
+            assert!(node.start(Check { cost, ..CHECK }).await.is_finished(), "{cost}");
+        }
+
+        let waiters = [node.start(CHECK).await, node.start(CHECK).await];
+        assert!(node.start(Check { team: "other", ..CHECK }).await.is_finished());
+        node.release(permit).await;
+        sleep(SCAN_INTERVAL).await;
+        assert!(waiters.iter().all(JoinHandle::is_finished));
+        assert_eq!((node.used("rate").await, node.waits()), (3, (0, [1, 0, 1, 0])));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_small_check_passes_an_older_one_that_does_not_fit() {
+    for node in nodes(SLOTS) {
+        let permits = [node.acquire(CHECK).await, node.acquire(CHECK).await];
+        let large = node.start(Check { cost: 2, ..CHECK }).await;
+        let small = node.start(CHECK).await;
+        node.release(permits[0]).await;
+        sleep(SCAN_INTERVAL).await;
+        assert!(small.is_finished() && !large.is_finished());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn costs_that_count_denials_are_charged_once() {
+    for charge in ["always", "debt"] {
+        let tries =
+            format!("tries = {{ per = ['team'], calendar = '4/month', charge = '{charge}' }}");
+        for node in nodes(&format!("{SLOTS}\n{tries}")) {
+            let permits = [node.acquire(CHECK).await, node.acquire(CHECK).await];
+            let timeout = node.start(Check { max_wait: Nanos::from_secs(1), ..CHECK }).await;
+            assert_eq!((timeout.await.unwrap(), node.used("tries").await), (None, 3), "{charge}");
+
+            let waiter = node.start(CHECK).await;
+            node.release(permits[0]).await;
+            waiter.await.unwrap();
+            assert_eq!(node.used("tries").await, 4, "{charge}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_denial_by_another_limit_charges_the_limits_that_count_denials() {
+    let tries = "tries = { per = ['team'], calendar = '9/month', charge = 'always' }";
+    let rate = "rate = { per = ['team'], calendar = '1/month' }";
+    for node in nodes(&format!("{SLOTS}\n{tries}\n{rate}")) {
+        node.acquire(CHECK).await;
+        assert_eq!(node.start(CHECK).await.await.unwrap(), None);
+        assert_eq!((node.used("tries").await, node.allows_and_denials()), (2, [1, 1]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_outlasts_an_outage_and_never_falls_back() {
+    let node = Node::new(SLOTS, true);
+    let log = node.log.as_ref().unwrap();
+    let permit = node.acquire(Check { cost: 2, ..CHECK }).await;
+    let short = node.start(Check { max_wait: Nanos::from_secs(1), ..CHECK }).await;
+    let long = node.start(CHECK).await;
+
+    // The table has room from now on.
+    node.release(permit).await;
+    log.set_partitioned(true);
+    let newcomer = node.start(CHECK).await;
+    assert!(newcomer.is_finished());
+    assert_eq!(short.await.unwrap(), None);
+    assert!(!long.is_finished());
+
+    log.set_partitioned(false);
+    assert!(long.await.unwrap().unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_denies_the_waiters() {
+    for node in nodes(SLOTS) {
+        node.acquire(Check { cost: 2, ..CHECK }).await;
+        let waiter = node.start(CHECK).await;
+        node.service.drain();
+        assert_eq!(timeout(Duration::from_secs(1), waiter).await.unwrap().unwrap(), None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiters_follow_a_policy_change() {
+    for (new, is_allowed) in [
+        (SLOTS.replace("= 2", "= 3"), true),
+        (SLOTS.replace("delay", "mode = 'off', delay"), true),
+        (SLOTS.replace(", delay = '10s'", ""), false),
+        (SLOTS.replace("'10s'", "'1ms'"), false),
+        // The check has no value for the new attribute.
+        (SLOTS.replace("['team']", "['org', 'team']"), false),
+    ] {
+        let node = Node::new(SLOTS, false);
+        node.acquire(Check { cost: 2, ..CHECK }).await;
+        let waiter = node.start(CHECK).await;
+        let loaded = LoadedPolicy::new(compile(&new), "a test".to_owned(), UtcTime::from_nanos(0));
+        node.service.policy.store(Arc::new(loaded));
+        let told = timeout(Duration::from_millis(50), waiter).await.expect(&new).unwrap();
+        assert_eq!(told.is_some(), is_allowed, "{new}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_key_gets_half_of_the_parking_slots() {
+    let node = Node::new(SLOTS, false);
+    node.acquire(Check { cost: 2, ..CHECK }).await;
+    for _ in 0..300 {
+        node.start(CHECK).await;
+    }
+    assert_eq!((node.waits().0, node.allows_and_denials()), (256, [1, 44]));
+}

@@ -1,0 +1,165 @@
+//! What waiting for a permit means for one item. No I/O.
+//!
+//! A check that may wait is decided in several *attempts*, which take the ordinary path. An attempt
+//! differs from another check in three ways:
+//!
+//! - Its costs with `charge = "always"` are charged only if it is allowed. The last attempt submits
+//!   them as written.
+//! - Only the first attempt has the retroactive costs.
+//! - Its denial may be *provisional*. Such a denial is not counted, and the frontend must not send it
+//!   as the result. The frontend takes the [`NextAttempt`] to a [`PermitWaiter`](crate::PermitWaiter).
+
+use core::ops::Range;
+
+use tollkeeper_engine::batch::Outcome;
+use tollkeeper_engine::charge::{Charge, ChargeOn, Effect};
+use tollkeeper_engine::decision::{Reading, Verdict};
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_policy::Handle;
+
+use crate::{LoadedPolicy, Ticket};
+
+use super::{ItemView, Requests};
+
+/// Which attempt of a check that may wait an item is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WaitStage {
+    /// The check has just arrived, and may still fall back like any other.
+    First,
+    /// The check is waiting, and must not overtake other waiters.
+    Queued,
+    /// The check is waiting, and the queue has set permits aside for it.
+    Turn,
+    /// The wait is over, so this attempt decides.
+    Last,
+}
+
+/// When a check with a provisional denial is decided again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NextAttempt {
+    WhenPermitIsFree,
+    /// The check cannot wait, but its costs with `charge = "always"` have yet to be charged.
+    Now,
+}
+
+impl Requests {
+    /// Makes the check at `index` an attempt of the check with `ticket`. Call this before the check is
+    /// resolved.
+    #[cold]
+    pub fn set_wait_stage(&mut self, index: usize, stage: WaitStage, ticket: Ticket) {
+        self.items[index].set_wait_stage(stage);
+        self.tickets.retain(|(other, _)| *other < index);
+        self.tickets.push((index, ticket));
+    }
+
+    /// Returns whether any item is an attempt of a check that may wait.
+    #[inline(always)]
+    pub fn has_attempts(&self) -> bool {
+        !self.tickets.is_empty()
+    }
+
+    /// Marks the denials at `indexes` that do not end their checks.
+    #[cold]
+    pub(in crate::check) fn mark_provisional_denials(
+        &mut self,
+        indexes: Range<usize>,
+        loaded: &LoadedPolicy,
+    ) {
+        for index in indexes {
+            if let Some(next) = self.item(index).find_next_attempt(loaded) {
+                self.items[index].mark_provisional(next);
+            }
+        }
+    }
+
+    /// Makes the last item, a finished check, the next attempt. The other items stay finished.
+    pub(in crate::check) fn restart_last(&mut self, stage: WaitStage) {
+        let Some(index) = self.items.len().checked_sub(1) else { return };
+        let item = &mut self.items[index];
+        self.charges.truncate(item.charges.start);
+        if let Some(resolved) = item.resolved() {
+            self.limits.truncate(resolved.limits().start);
+        }
+        item.restart(stage);
+        self.restarted_from = index;
+        self.calendar_time = None;
+        self.fallback_charges.clear();
+        if index == 0 {
+            self.outcomes.clear();
+            self.submission.applied.clear();
+        }
+    }
+}
+
+impl<'a> ItemView<'a> {
+    /// Returns the ticket of a check that may wait.
+    pub fn ticket(self) -> Option<Ticket> {
+        let tickets = &self.requests.tickets;
+        let position = tickets.binary_search_by_key(&self.index, |(index, _)| *index).ok()?;
+        Some(tickets[position].1)
+    }
+
+    /// Returns whether the check has had a provisional denial.
+    pub fn has_waited(self) -> bool {
+        self.wait_stage().is_some_and(|stage| stage != WaitStage::First)
+    }
+
+    /// Returns the charges that the check may wait for, each with its position and its limit's `delay`.
+    pub(in crate::check) fn awaitable_charges(
+        self,
+        loaded: &'a LoadedPolicy,
+    ) -> impl Iterator<Item = (usize, &'a Charge, Nanos)> {
+        let handle = self.handle(loaded);
+        self.charges().iter().enumerate().filter_map(move |(position, charge)| {
+            Some((position, charge, handle?.permit_wait(charge)?))
+        })
+    }
+
+    /// Returns whether the check is waiting, and so must not fall back. Local fallback counts no
+    /// permits, and would admit the whole queue.
+    pub(in crate::check) fn is_waiting(self, loaded: &'a LoadedPolicy) -> bool {
+        self.has_waited() && self.awaitable_charges(loaded).next().is_some()
+    }
+
+    /// Returns whether limits with `delay` deny the check, and no others do.
+    pub(in crate::check) fn lacks_only_permits(
+        self,
+        handle: &Handle,
+        readings: &[Reading],
+    ) -> bool {
+        let is_denying = |reading: &Reading| !reading.fits && reading.effect == Effect::Enforce;
+        let charges = self.charges().iter().zip(readings);
+        let mut denied = charges.filter(|(_, reading)| is_denying(reading)).peekable();
+        denied.peek().is_some() && denied.all(|(charge, _)| handle.permit_wait(charge).is_some())
+    }
+
+    fn find_next_attempt(self, loaded: &'a LoadedPolicy) -> Option<NextAttempt> {
+        let stage = self.wait_stage().filter(|stage| *stage != WaitStage::Last)?;
+        let handle = self.handle(loaded)?;
+        let Outcome::Decided(decision) = self.engine_outcome(self.counted_outcome()?) else {
+            return None;
+        };
+        self.awaitable_charges(loaded).next().filter(|_| decision.verdict == Verdict::Deny)?;
+
+        let arrived_in_outage = stage == WaitStage::First && self.has_fallen_back();
+        if !arrived_in_outage && self.lacks_only_permits(handle, self.readings()) {
+            return Some(NextAttempt::WhenPermitIsFree);
+        }
+        let mut limits = self.charges().iter().filter_map(|charge| handle.limit(charge.limit));
+        limits.any(|limit| limit.charging.is_always()).then_some(NextAttempt::Now)
+    }
+}
+
+/// Changes the charges of a resolved check to those of an attempt.
+pub(super) fn adapt_charges(stage: WaitStage, handle: &Handle, charges: &mut [Charge]) {
+    let may_wait = stage != WaitStage::Last
+        && charges.iter().any(|charge| handle.permit_wait(charge).is_some());
+    for charge in charges {
+        if may_wait && charge.on == ChargeOn::Always {
+            charge.on = ChargeOn::Allow;
+        }
+        if stage != WaitStage::First && charge.on.is_retroactive() {
+            charge.cost = 0;
+        }
+    }
+}
