@@ -47,6 +47,10 @@ const DRAIN_POLL_INTERVAL: Nanos = Nanos::from_millis(500);
 /// of all attempts, so other checks have no such maximum.
 const ATTEMPTS_MAX: u32 = 256;
 
+/// How long an attempt may still wait for the log once the wait for a permit has ended. A log without a
+/// leader takes seconds to give up, and the gateway might fail open meanwhile.
+const LOG_GRACE: Duration = Duration::from_millis(250);
+
 /// A parking slot, which is released when the response is sent or the caller disconnects.
 struct ParkingGuard {
     service: Arc<Service>,
@@ -130,7 +134,8 @@ impl RequestBatch {
 
         let began_at = Instant::now();
         let ticket = service.permit_queue().issue_ticket(service.now().time);
-        let caller_deadline = self.submission.caller_deadline;
+        // Cluster time can pause or move backwards during the wait, unlike the caller's timeout.
+        let caller_timeout = self.submission.caller_deadline.map(|at| at.since(service.now().time));
         self.set_wait_stage(index, WaitStage::First, ticket);
         let (mut waiter, mut caller_left) = (None, pin!(caller_left));
         let mut attempts = 0;
@@ -139,7 +144,6 @@ impl RequestBatch {
             let left =
                 Nanos::new(max_wait.get().saturating_sub(began_at.elapsed().as_nanos() as u64));
             let slot = self.decide_with_slot(&service, left, delayed_by).await;
-            self.submission.caller_deadline = caller_deadline;
             let item = self.item(index);
             if item.has_waited()
                 && matches!(item.outcome(), ItemOutcome::Failed(CheckError::StaleHandle(_)))
@@ -172,6 +176,8 @@ impl RequestBatch {
             } else {
                 self.restart_last(stage, current);
             }
+            let timeout = attempt_timeout(caller_timeout, began_at, waiter.as_ref());
+            self.submission.caller_deadline = timeout.map(|left| service.now().time.after(left));
         };
 
         if let Some(waiter) = waiter {
@@ -323,6 +329,19 @@ impl RequestBatch {
         }
         drop(slot);
     }
+}
+
+/// Returns the time within which a further attempt needs a response, if the check began at `began_at`.
+fn attempt_timeout(
+    caller_timeout: Option<Nanos>,
+    began_at: Instant,
+    waiter: Option<&PermitWaiter>,
+) -> Option<Nanos> {
+    let elapsed = began_at.elapsed().as_nanos() as u64;
+    let for_caller = caller_timeout.map(|timeout| timeout.get().saturating_sub(elapsed));
+    // A check stops waiting for the log three quarters of the way to its deadline.
+    let for_wait = waiter.map(|waiter| (waiter.time_left() + LOG_GRACE).as_nanos() as u64 / 3 * 4);
+    for_caller.into_iter().chain(for_wait).min().map(Nanos::new)
 }
 
 /// Waits until a check should make its next attempt, and returns that attempt's stage. Returns `None` if

@@ -72,7 +72,7 @@ pub(super) fn deny_undecided(
         CheckError::Refused(Refusal::TableFull { .. }) => false,
         _ => return false,
     };
-    let full: Vec<Key> = item.awaitable_charges(loaded).map(|(_, charge, _)| charge.key).collect();
+    let full = item.awaited_keys(loaded);
     let Some((decision, readings)) = denial(service, item.charges(), &full) else { return false };
 
     if !may_pass {

@@ -345,6 +345,12 @@ impl PermitWaiter {
         }
     }
 
+    /// Returns the time until the wait ends.
+    pub(super) fn time_left(&self) -> Duration {
+        let left = |entry: &mut Entry| entry.ends_at.saturating_duration_since(Instant::now());
+        self.place.with_entry(left).unwrap_or_default()
+    }
+
     /// Returns the stage of an attempt that is made now.
     pub fn stage(&self) -> WaitStage {
         let stage = self.place.with_entry(|entry| match entry.has_turn {

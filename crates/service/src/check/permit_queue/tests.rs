@@ -257,6 +257,51 @@ async fn a_waiter_outlasts_an_outage_and_never_falls_back() {
     assert!(long.await.unwrap().unwrap().is_some());
 }
 
+/// Regression test: without the `delay`, local fallback admitted the whole queue.
+#[tokio::test(start_paused = true)]
+async fn a_waiter_does_not_fall_back_after_its_delay_is_removed() {
+    let node = Node::new(SLOTS, true);
+    let permit = node.acquire(Check { cost: 2, ..CHECK }).await;
+    let waiter = node.start(CHECK).await;
+
+    node.release(permit).await;
+    node.log.as_ref().unwrap().set_partitioned(true);
+    let policy = compile(&SLOTS.replace(", delay = '10s'", ""));
+    let loaded = LoadedPolicy::new(policy, "a test".to_owned(), UtcTime::from_nanos(0));
+    node.service.policy.store(Arc::new(loaded));
+    assert_eq!(timeout(Duration::from_millis(50), waiter).await.unwrap().unwrap(), None);
+}
+
+/// Regression test: an attempt waited for the log long after the gateway had timed out.
+#[tokio::test(start_paused = true)]
+async fn a_wait_ends_on_time_while_its_attempt_is_in_the_log() {
+    let node = Node::new(SLOTS, true);
+    let permit = node.acquire(Check { cost: 2, ..CHECK }).await;
+    let waiter = node.start(Check { max_wait: Nanos::from_secs(1), ..CHECK }).await;
+
+    node.release(permit).await;
+    node.log.as_ref().unwrap().pause();
+    sleep(Duration::from_secs(1)).await;
+    assert!(!waiter.is_finished());
+    assert_eq!(timeout(Duration::from_millis(550), waiter).await.unwrap().unwrap(), None);
+}
+
+/// Regression test: the caller's deadline moved with cluster time, which stands still in this test.
+#[tokio::test(start_paused = true)]
+async fn a_late_attempt_ends_before_the_caller_times_out() {
+    let node = Node::new(SLOTS, true);
+    let permit = node.acquire(Check { cost: 2, ..CHECK }).await;
+    let mut batch = node.batch(CHECK, Intent::Charge);
+    batch.respond_before(node.decider.cluster_time().after(Nanos::from_secs(10)));
+    let wait = async move { batch.decide_and_park(|| Some(Nanos::from_millis(9900))).await };
+    let waiter = tokio::spawn(timeout(Duration::from_secs(10), wait));
+
+    sleep(Duration::from_millis(9800)).await;
+    node.release(permit).await;
+    node.log.as_ref().unwrap().pause();
+    waiter.await.unwrap().unwrap();
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_denies_the_waiters() {
     for node in nodes(SLOTS) {

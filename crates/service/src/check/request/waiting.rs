@@ -14,6 +14,8 @@ use core::ops::Range;
 use tollkeeper_engine::batch::Outcome;
 use tollkeeper_engine::charge::{Charge, ChargeOn, Effect};
 use tollkeeper_engine::decision::{Reading, Verdict};
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_policy::Handle;
 
@@ -118,7 +120,23 @@ impl<'a> ItemView<'a> {
     /// Returns whether the check is waiting, and so must not fall back. Local fallback counts no
     /// permits, and would admit the whole queue.
     pub(in crate::check) fn is_waiting(self, loaded: &'a LoadedPolicy) -> bool {
-        self.has_waited() && self.awaitable_charges(loaded).next().is_some()
+        self.has_waited() && !self.awaited_keys(loaded).is_empty()
+    }
+
+    /// Returns the counters that a waiting check needs permits of. If a policy change has removed the
+    /// `delay`, these are the counters of all its concurrency limits.
+    pub(in crate::check) fn awaited_keys(self, loaded: &'a LoadedPolicy) -> Vec<Key> {
+        let keys: Vec<Key> =
+            self.awaitable_charges(loaded).map(|(_, charge, _)| charge.key).collect();
+        if !keys.is_empty() {
+            return keys;
+        }
+        let needs_permit = |charge: &&Charge| {
+            matches!(charge.quota, Quota::Concurrent(_))
+                && charge.effect == Effect::Enforce
+                && charge.cost > 0
+        };
+        self.charges().iter().filter(needs_permit).map(|charge| charge.key).collect()
     }
 
     /// Returns whether limits with `delay` deny the check, and no others do.
