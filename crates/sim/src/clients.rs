@@ -17,7 +17,8 @@ use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::session::RequestId;
 
 use super::history::{FinishedCheck, KnownOutcome, RequestedCharges};
-use super::limits::{KEYS, Limit, QUEUES};
+use super::invariants::waits::WaitTally;
+use super::limits::{KEYS, Limit, PERMITS, QUEUES};
 use super::random::Random;
 use super::redis::RedisClient;
 use super::reservation_clients::ReservationClient;
@@ -108,6 +109,7 @@ pub(super) struct Tally {
     pub(super) overtaken_corrections: u64,
     /// Refunds that overtook the late charge of their call.
     pub(super) overtaken_late_charges: u64,
+    pub(super) waits: WaitTally,
 }
 
 impl Client {
@@ -348,9 +350,9 @@ impl Client {
                                     );
                                     if let Some(permit) = decision.permit {
                                         let units = requested.cost_of(Limit::Permits);
-                                        oracle
-                                            .permits
-                                            .on_issued(permit.id, units, called_at, replied_at);
+                                        oracle.permits.on_issued(
+                                            permit.id, units, PERMITS, called_at, replied_at,
+                                        );
                                         self.permit = Some(permit.id);
                                     }
                                     KnownOutcome::Charged

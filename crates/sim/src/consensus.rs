@@ -120,11 +120,21 @@ impl Consensus for SimConsensus {
             within,
             flush_wait,
         );
+        let host = self.host.upgrade().unwrap();
+        let node = host.node;
+        if host.has_waiters {
+            let mut oracle = self.oracle.lock().unwrap();
+            let now = oracle.now;
+            let checked = oracle.waits.on_submit(node, batch, now);
+            oracle.require(checked);
+        }
         let (batch, oracle, (sender, receiver)) =
             (batch.clone(), self.oracle.clone(), oneshot::channel());
         tokio::spawn(async move {
             let result = reply.await.unwrap_or(Err(SubmitError::UnknownOutcome));
-            if matches!(result, Err(SubmitError::UnknownOutcome)) {
+            let is_unknown = matches!(result, Err(SubmitError::UnknownOutcome));
+            oracle.lock().unwrap().waits.on_outcome(node, &batch, is_unknown);
+            if is_unknown {
                 oracle.lock().unwrap().local_fallback.on_unknown_outcome(&batch);
             }
             let _ = sender.send(result);

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use tollkeeper_disk::log::Vote;
-use tollkeeper_engine::time::Now;
+use tollkeeper_engine::time::{Nanos, Now};
 
 use super::invariants::applied_once::AppliedOnce;
 use super::invariants::chains::ChainModel;
@@ -23,6 +23,7 @@ use super::invariants::same_state::{SameState, StateDigest};
 use super::invariants::shares::ShareModel;
 use super::invariants::totals::TotalsModel;
 use super::invariants::votes::Votes;
+use super::invariants::waits::WaitModel;
 use super::limits::Limit;
 use super::subscribers::LogTimes;
 
@@ -110,6 +111,10 @@ pub(super) struct Oracle {
     pub(super) has_ledger_clients: bool,
     pub(super) has_subscribers: bool,
     pub(super) has_refund_clients: bool,
+    pub(super) has_waiters: bool,
+    pub(super) waits: WaitModel,
+    /// The nodes' `--answer-within`.
+    pub(super) decision_timeout: Option<Nanos>,
     pub(super) log_times: LogTimes,
     pub(super) totals: TotalsModel,
     pub(super) chains: ChainModel,
@@ -148,6 +153,9 @@ impl Oracle {
             has_ledger_clients: false,
             has_subscribers: false,
             has_refund_clients: false,
+            has_waiters: false,
+            waits: WaitModel::default(),
+            decision_timeout: None,
             log_times: LogTimes::default(),
             totals: TotalsModel::default(),
             chains: ChainModel::default(),

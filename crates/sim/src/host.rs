@@ -20,6 +20,7 @@ use tollkeeper_engine::shares::{Share, ShareBound};
 use tollkeeper_engine::state;
 use tollkeeper_engine::time::Now;
 use tollkeeper_node::{PolicySources, ServiceHost};
+use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_policy::{Account, ChangeResult, Identity, OperatorChange};
 use tollkeeper_service::Service;
 
@@ -30,9 +31,13 @@ use super::invariants::shares::{AdmissionPosition, check_write_offs};
 use super::limits::{self, IDENTITY};
 use super::share_limits::{self, FLOODED_KEYS_MAX, ShareLimit};
 use super::totals_clients;
+use super::wait_frontends::Settings;
 
 /// The table's capacity. It is so small that the leader must check for space on every request.
 const KEYS_MAX: u64 = 2000;
+
+/// Enough connections for a node to have all its parking slots.
+const HTTP_CONNECTIONS_MAX: u64 = 4096;
 
 /// From this policy version on, the low byte is the apply version that the policy requires.
 const VERSIONED_POLICIES_FROM: u64 = 1 << 32;
@@ -44,7 +49,7 @@ pub(super) fn policy_requiring(apply_version: u8, serial: u64) -> u64 {
 }
 
 pub(super) struct SimHost {
-    node: usize,
+    pub(super) node: usize,
     /// Whether the node stands for an old release, which supports only apply version 1.
     is_legacy: bool,
     /// Whether clients use a real policy, as in every scenario with a local fallback budget.
@@ -53,6 +58,7 @@ pub(super) struct SimHost {
     has_ledger_clients: bool,
     has_subscribers: bool,
     has_refund_clients: bool,
+    pub(super) has_waiters: bool,
     inner: ServiceHost,
     records_hash: AtomicU64,
     /// The state after the last applied entry.
@@ -76,7 +82,15 @@ impl SimHost {
         let has_ledger_clients = oracle.lock().unwrap().has_ledger_clients;
         let has_subscribers = oracle.lock().unwrap().has_subscribers;
         let has_refund_clients = oracle.lock().unwrap().has_refund_clients;
+        let has_waiters = oracle.lock().unwrap().has_waiters;
+        if has_waiters {
+            inner.service.connections(Protocol::Http).set_max(HTTP_CONNECTIONS_MAX);
+        }
+        if let Some(timeout) = oracle.lock().unwrap().decision_timeout {
+            inner.service.local_fallback().set_decision_timeout(timeout);
+        }
         let host = Self {
+            has_waiters,
             has_ledger_clients,
             has_subscribers,
             has_refund_clients,
@@ -103,6 +117,7 @@ impl SimHost {
             "schema = 1\n[api.sim]\nsubject.account = ['key']\n\
              limit.of_{number} = {{ per = ['account'], level = 1 }}\n{}",
             match self.has_real_policy {
+                true if self.has_waiters => Settings::for_version(number).policy(),
                 true if self.has_subscribers => super::pricing::policy(number),
                 true if self.has_ledger_clients => super::ledger_clients::POLICY.to_owned(),
                 true if self.has_totals_clients => totals_clients::policy(number),
@@ -275,6 +290,9 @@ impl Audit for SimHost {
         oracle.require(checked);
         if self.has_subscribers {
             oracle.log_times.record_batch(batch, &applied.outcomes, self.policy_version());
+        }
+        if self.has_waiters {
+            return oracle.waits.on_applied(batch, applied);
         }
         if self.has_ledger_clients {
             return;

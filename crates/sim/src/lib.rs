@@ -26,6 +26,7 @@
 //! - `refund_clients` join the ledger clients or the subscribers. Their refunds race with a node's
 //!   corrections on a split chain.
 //! - `writers` are Redis connections that get early replies.
+//! - `wait_clients` wait for permits at all nodes, while the policy changes.
 //!
 //! `situations` scripts cases that random runs rarely reach. In `self_replacement`, a node loses
 //! its disk and rejoins. In `connections`, clients have several reads in the log at once.
@@ -88,5 +89,7 @@ mod timeouts;
 mod totals_clients;
 mod tuning;
 mod versions;
+mod wait_clients;
+mod wait_frontends;
 mod world;
 mod writers;

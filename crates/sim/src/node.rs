@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use tokio::task::JoinHandle;
 use tollkeeper_cluster::peer::LocalNode;
 use tollkeeper_cluster::types::Member;
 use tollkeeper_cluster::{
@@ -81,6 +82,7 @@ pub(super) struct RunningNode {
     /// Set when a graceful shutdown is complete, so that a power cut loses nothing.
     pub(super) has_left: Arc<AtomicBool>,
     pub(super) decider: Arc<SharedDecider>,
+    pub(super) http_decider: Arc<SharedDecider>,
     clocks: Arc<SimClocks>,
     runtime: tokio::runtime::Runtime,
 }
@@ -153,6 +155,7 @@ impl Node {
         known.require(checked);
         known.time.on_restart(self.number);
         known.applied_once.on_restart(self.number);
+        known.waits.on_restart(self.number);
         drop(known);
         let clocks = SimClocks {
             now: Arc::clone(now),
@@ -220,6 +223,7 @@ impl Node {
             .for_each(|stored| service.deferred_writes().restore(stored));
         runtime.spawn(run_flusher(Arc::downgrade(service)));
         let decider = SharedDecider::new(Protocol::Envoy, service);
+        let http_decider = SharedDecider::new(Protocol::Http, service);
         self.missed_ticks = 0;
         self.paused_until = None;
         self.process = Some(RunningNode {
@@ -228,6 +232,7 @@ impl Node {
             has_failed,
             has_left: Arc::default(),
             decider,
+            http_decider,
             clocks,
             runtime,
         });
@@ -339,6 +344,13 @@ impl RunningNode {
 
     pub(super) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.runtime.spawn(work);
+    }
+
+    pub(super) fn spawn_with_handle<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> JoinHandle<T> {
+        self.runtime.spawn(work)
     }
 }
 

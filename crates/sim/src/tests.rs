@@ -18,6 +18,7 @@ use super::faults::{
 };
 use super::history::{Oracle, SharedOracle};
 use super::invariants::bills::HOLD_INVARIANT_VIOLATED;
+use super::invariants::waits::WaitTally;
 use super::limits::FIRST_POLICY;
 use super::network::Network;
 use super::node::{Node, id, member};
@@ -81,6 +82,7 @@ struct Campaign {
     overtaken_corrections: u64,
     overtaken_late_charges: u64,
     priority_transfers: u64,
+    waits: WaitTally,
 }
 
 impl Campaign {
@@ -139,6 +141,7 @@ impl Campaign {
         self.overtaken_corrections += report.tally.overtaken_corrections;
         self.overtaken_late_charges += report.tally.overtaken_late_charges;
         self.priority_transfers += report.tally.priority_transfers;
+        self.waits.add(&report.tally.waits);
         self.breakdown = self.breakdown + report.tally.breakdown;
         for (fault, times) in &report.fired {
             *self.fired.entry(*fault).or_default() += times;
@@ -172,6 +175,9 @@ impl Campaign {
                 "refunds overtook {overtaken_corrections} corrections and {overtaken_late_charges} late charges"
             );
         }
+        if matches!(scenario, Scenario::Waits) {
+            println!("parked and binary checks: {:?}", self.waits);
+        }
         if let Some(first) = violations.first() {
             let test = match scenario {
                 Scenario::Shares => "shares_seeds",
@@ -183,6 +189,7 @@ impl Campaign {
                 Scenario::Plans => "plans_seeds",
                 Scenario::EarlyReplies => "early_seeds",
                 Scenario::Priorities => "priorities_seeds",
+                Scenario::Waits => "waits_seeds",
                 _ => "seeds",
             };
             let seed = first.split(':').next().unwrap_or_default().trim_start_matches("seed ");
@@ -211,6 +218,9 @@ impl Campaign {
         let Self { fired, restores, replayed, unknown, stale, .. } = self;
         let Self { allowed, from_share, waited, written_off, local, charged_late, dropped, .. } =
             self;
+        if matches!(scenario, Scenario::Waits) {
+            return assert_eq!(self.waits.missing(), [], "these situations never occurred");
+        }
         if matches!(scenario, Scenario::Priorities) {
             let Self { priority_transfers, early, passed, .. } = *self;
             println!("{priority_transfers} transfers by priority, {early} early replies");
@@ -346,6 +356,18 @@ fn priorities_campaign() {
     run_campaign(Scenario::Priorities);
 }
 
+/// Waiting for permits exceeds no limit, strands no permit or waiter, and charges a check once.
+#[test]
+fn waits_seeds() {
+    run_seeds(Scenario::Waits, tiered(2, 4, 300));
+}
+
+#[test]
+#[ignore = "a campaign: see .ci/long"]
+fn waits_campaign() {
+    run_campaign(Scenario::Waits);
+}
+
 /// Leadership does not flap if the preferred node has a bad clock, disk or link.
 #[test]
 #[ignore = "a campaign: see .ci/long"]
@@ -479,9 +501,14 @@ fn connections_campaign() {
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    let runs =
-        [(1, Scenario::Log), (2, Scenario::Log), (3, Scenario::Shares), (4, Scenario::Outages)];
-    for (seed, scenario) in runs.into_iter().take(tiered(1, 4, 4)) {
+    let runs = [
+        (1, Scenario::Log),
+        (2, Scenario::Log),
+        (3, Scenario::Shares),
+        (4, Scenario::Outages),
+        (6, Scenario::Waits),
+    ];
+    for (seed, scenario) in runs.into_iter().take(tiered(1, 5, 5)) {
         let [one, other] = [(); 2].map(|()| run_on_own_thread(seed, scenario.clone(), false));
         assert_eq!((one.trace, one.events), (other.trace, other.events), "{}", summary(&one));
         assert!(one.events > 1000);

@@ -18,6 +18,7 @@ mod ledger;
 mod outages;
 mod refunds;
 mod subscriptions;
+mod waits;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -50,6 +51,7 @@ use super::subscribers::Subscriber;
 use super::totals_clients::TotalsClient;
 use super::tuning::SMALL;
 use super::versions::PROTOCOL_BEFORE_HOLDS;
+use super::wait_clients::WaitClients;
 use super::writers::Writer;
 use departures::Departure;
 use fault_injection::FaultEnd;
@@ -98,6 +100,7 @@ pub(super) struct World {
     departure: Option<Departure>,
     subscribers: Vec<Subscriber>,
     refund_clients: Option<RefundClients>,
+    wait_clients: Option<WaitClients>,
     writers: Vec<Writer>,
     pub(super) writes: Vec<Write>,
     /// The term of a leader that was paused until its lease expired, unless it has led again since.
@@ -179,6 +182,7 @@ impl World {
             departure: None,
             subscribers: Vec::new(),
             refund_clients: None,
+            wait_clients: None,
             writers: Vec::new(),
             writes: Vec::new(),
             expired_lease_term: None,
@@ -350,6 +354,10 @@ impl World {
             self.record_skew();
             refund_clients.step(self, may_send);
             self.refund_clients = Some(refund_clients);
+        }
+        if let Some(mut wait_clients) = self.wait_clients.take() {
+            wait_clients.step(self, may_send);
+            self.wait_clients = Some(wait_clients);
         }
         let mut writers = core::mem::take(&mut self.writers);
         writers.iter_mut().for_each(|writer| writer.step(self, may_send));
@@ -524,13 +532,17 @@ impl World {
         self.nodes.iter().map(|node| applied(node).unwrap_or_default()).collect()
     }
 
-    fn run(&mut self, clients: &mut [Client]) -> Result<(), String> {
+    fn start_cluster(&mut self) {
         (0..self.nodes.len()).for_each(|node| self.start(node));
         let members = (0..self.nodes.len()).map(|node| (id(node), member(node))).collect();
         if let Some(process) = &self.nodes[0].process {
             let cluster_node = Arc::clone(&process.cluster_node);
             process.spawn(async move { _ = cluster_node.initialize(members).await });
         }
+    }
+
+    fn run(&mut self, clients: &mut [Client]) -> Result<(), String> {
+        self.start_cluster();
         let broken = |world: &Self| match &world.oracle.lock().unwrap().violation {
             Some(reason) => Err(reason.clone()),
             None => Ok(()),
@@ -561,6 +573,7 @@ impl World {
                 || self.has_open_reservations()
                 || !self.writers.iter().all(Writer::is_done)
                 || !self.totals_clients.iter().all(TotalsClient::is_done)
+                || !self.wait_clients.iter().all(WaitClients::is_done)
                 || !self.subscribers.iter().all(Subscriber::is_done)
                 || self
                     .fallback_clients
@@ -574,6 +587,8 @@ impl World {
         recovery::check_converged(&self.applied(), waiting(clients))?;
         if self.fallback_clients.is_some() {
             self.check_local_fallback().map_err(|violation| violation.0)
+        } else if self.wait_clients.is_some() {
+            self.check_waits()
         } else if self.ledger_clients.is_some() {
             self.check_ledger().map_err(|wrong| wrong.0)
         } else if !self.subscribers.is_empty() {
@@ -643,6 +658,8 @@ pub(super) enum Scenario {
     EarlyReplies,
     /// Nodes with leader priorities: `Log` for odd seeds, and `EarlyReplies` for even seeds.
     Priorities,
+    /// Checks that wait for permits.
+    Waits,
 }
 
 /// Runs `scenario` from `seed` on the current thread.
@@ -653,7 +670,7 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
         Scenario::Shares | Scenario::EarlyReplies => 1,
         Scenario::Outages | Scenario::Totals | Scenario::Bills | Scenario::FullMemory => 0,
         Scenario::Priorities if seed.is_multiple_of(2) => 1,
-        Scenario::Departures => 0,
+        Scenario::Departures | Scenario::Waits => 0,
         Scenario::Plans | Scenario::PlansWithoutHolds => 0,
         _ => CLIENTS,
     };
@@ -670,6 +687,7 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
         Scenario::FullMemory => world.add_ledger_clients_low_memory(seed),
         Scenario::Departures => world.add_departures(seed),
         Scenario::EarlyReplies => world.add_writers(seed),
+        Scenario::Waits => world.add_wait_clients(seed),
         Scenario::Priorities => {
             world.add_priorities();
             if seed.is_multiple_of(2) {

@@ -24,3 +24,4 @@ pub(super) mod same_state;
 pub(super) mod shares;
 pub(super) mod totals;
 pub(super) mod votes;
+pub(super) mod waits;

@@ -6,7 +6,7 @@
 
 use tollkeeper_engine::permit::PermitId;
 
-use super::super::limits::{LEASE, PERMITS};
+use super::super::limits::LEASE;
 
 const CLOCK_ERROR_PPM: u64 = 2000;
 
@@ -18,6 +18,8 @@ pub(in super::super) struct Permits {
 struct HeldPermit {
     id: PermitId,
     units: u64,
+    /// The limit under which the permit was issued.
+    limit: u64,
     from: u64,
     until: u64,
 }
@@ -31,10 +33,12 @@ impl Permits {
         &mut self,
         id: PermitId,
         units: u64,
+        limit: u64,
         called: u64,
         replied: u64,
     ) {
-        self.issued.push(HeldPermit { id, units, from: replied, until: earliest_expiry(called) });
+        let until = earliest_expiry(called);
+        self.issued.push(HeldPermit { id, units, limit, from: replied, until });
     }
 
     /// Ends the permit's interval. Call it when the release is sent, because it can take effect
@@ -46,20 +50,17 @@ impl Permits {
     }
 
     pub(in super::super) fn check(&self) -> Result<(), String> {
-        // At equal times, releases sort first.
-        let mut changes: Vec<(u64, bool, u64)> = Vec::new();
-        for issued in self.issued.iter().filter(|issued| issued.from < issued.until) {
-            changes.push((issued.until, false, issued.units));
-            changes.push((issued.from, true, issued.units));
-        }
-        changes.sort_unstable();
-        let mut in_use = 0;
-        for (at, is_issued, units) in changes {
-            in_use = if is_issued { in_use + units } else { in_use - units };
-            if in_use > PERMITS {
+        for at in self.issued.iter().map(|issued| issued.from) {
+            let held =
+                self.issued.iter().filter(|issued| (issued.from..issued.until).contains(&at));
+            // Lowering a limit takes no permit away, so the highest limit among them applies.
+            let (in_use, limit) = held.fold((0, 0), |(in_use, limit), issued| {
+                (in_use + issued.units, issued.limit.max(limit))
+            });
+            if in_use > limit {
                 let at = at as f64 / 1e9;
                 return Err(format!(
-                    "at most {PERMITS} permits may be held, but {in_use} are at {at:.3} s"
+                    "at most {limit} permits may be held, but {in_use} are at {at:.3} s"
                 ));
             }
         }

@@ -208,7 +208,9 @@ impl World {
                 let up = self.running_node(target);
                 let (cluster_node, has_left) =
                     (Arc::clone(&up.cluster_node), Arc::clone(&up.has_left));
-                let defers_writes = self.ledger_clients.is_some() || self.refund_clients.is_some();
+                let defers_writes = self.ledger_clients.is_some()
+                    || self.refund_clients.is_some()
+                    || self.wait_clients.is_some();
                 let service = defers_writes.then(|| Arc::clone(up.host.service()));
                 // A real node transfers its leadership. Without a transfer, requests lose their
                 // outcomes as in a crash, which is not a mild fault.
@@ -390,6 +392,7 @@ impl World {
         demand(!plans(&partitions) || traffic.delayed > 0, "no cut held anything up");
         demand(!plans(&[Fault::ResetConnections]) || traffic.broken > 0, "no connection broke");
         demand(self.tally.allowed > 0 && self.tally.denied > 0, "nothing was decided");
+        demand(self.wait_clients.is_none() || self.tally.waits.has_winners(), "no waiter won");
         demand(self.writers.is_empty() || self.tally.early_replies > 0, "no reply was early");
         missing
     }
