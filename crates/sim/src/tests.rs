@@ -359,7 +359,14 @@ fn priorities_campaign() {
 /// Waiting for permits exceeds no limit, strands no permit or waiter, and charges a check once.
 #[test]
 fn waits_seeds() {
-    run_seeds(Scenario::Waits, tiered(2, 4, 300));
+    run_seeds(Scenario::Waits, tiered(1, 4, 300));
+}
+
+/// Regression test: a client took a new sequence after an attempt in doubt, and was charged twice.
+#[test]
+fn a_resumed_check_is_charged_once_after_an_attempt_in_doubt() {
+    let report = run_on_own_thread(10, Scenario::Waits, false);
+    assert_eq!(report.verdict, Verdict::Passed, "{}", summary(&report));
 }
 
 #[test]

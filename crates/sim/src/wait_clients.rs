@@ -79,6 +79,8 @@ struct BinaryState {
     sequence: u64,
     ticket: Option<Ticket>,
     gives_up_at: u64,
+    /// Whether the client has missed the outcome of an attempt.
+    is_in_doubt: bool,
     is_in_wait: bool,
     has_moved: bool,
 }
@@ -325,8 +327,11 @@ impl WaitClients {
     }
 
     fn begin_attempt(&mut self, world: &World, caller: &mut Caller) {
-        self.sequence += 1;
-        caller.binary.sequence = self.sequence;
+        // An attempt in doubt may have been charged, and only its sequence prevents a second charge.
+        if !caller.binary.is_in_doubt {
+            self.sequence += 1;
+            caller.binary.sequence = self.sequence;
+        }
         caller.binary.gives_up_at = world.tick + OVERALL_TICKS - ATTEMPT_TICKS;
         caller.binary.is_in_wait = false;
     }
@@ -475,6 +480,7 @@ impl Caller {
     }
 
     fn on_unknown_outcome(&mut self, world: &World) {
+        self.binary.is_in_doubt = true;
         world.oracle.lock().unwrap().waits.on_unknown_outcome(self.key);
     }
 

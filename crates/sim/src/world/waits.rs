@@ -27,6 +27,11 @@ impl World {
         self.is_mild = seed.is_multiple_of(4);
         match seed % 4 {
             1 => {}
+            // Slow links leave many attempts in doubt.
+            2 => {
+                let ticks = (FAULTS_FROM..FAULTS_UNTIL).step_by(500);
+                self.fault_plan = ticks.map(|at| PlannedFault::new(at, Fault::Latency)).collect();
+            }
             3 => self.fault_plan = outage_plan(&mut self.random, FAULTS_FROM, FAULTS_UNTIL),
             _ => self.fault_plan.clear(),
         }
