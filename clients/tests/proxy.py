@@ -9,14 +9,18 @@ from collections import Counter
 from stage import Port
 
 HELLO, CHECK, BATCH, REPORT, RELEASE, RESERVE, SESSION = 0x01, 0x10, 0x18, 0x1A, 0x20, 0x25, 0x28
-SETTLE, CANCEL = 0x22, 0x27
+SETTLE, CANCEL, WAIT = 0x22, 0x27, 0x29
 ANSWER, ERROR = 0x8000, 0xFFFF
-SHUTTING_DOWN, NO_QUORUM, UNKNOWN_OUTCOME = 0x0205, 0x0206, 0x0110
-DEADLINE, FAILED_OPEN = 0x0004, 0x0200
+SHUTTING_DOWN, NO_QUORUM, UNKNOWN_OUTCOME, UNSUPPORTED_FLAG = 0x0205, 0x0206, 0x0110, 0x0104
+DEADLINE, FAILED_OPEN, RESUMED, LAST_TRY = 0x0004, 0x0200, 0x0800, 0x8000
 
 
 def op(frame):
     return struct.unpack_from("<H", frame, 4)[0]
+
+
+def frame_flags(frame):
+    return struct.unpack_from("<H", frame, 6)[0]
 
 
 def items(frame):

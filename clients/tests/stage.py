@@ -164,7 +164,9 @@ class Server(Process):
 
     def launch(self):
         ports = ["--listen", self.address, "--admin", self.admin, "--http", self.http]
-        small = ["--workers", 1, "--max-keys", 10000, "--max-connections", 500]
+        small = ["--workers", 1, "--max-keys", 10000]
+        if "--max-connections" not in self.flags:
+            small += ["--max-connections", 500]
         files = ["--policy", "policy.toml", "--admin-token-file", "token"]
         self.spawn(map(str, [self.stage.binary, "serve", *ports, *small, *files, *self.flags]), self.variables)
 
@@ -300,13 +302,13 @@ class Stage:
     def server(self, policy=POLICY, flags=()):
         return Server(self, policy, flags).start()
 
-    def cluster(self, relay=None, more_flags=()):
+    def cluster(self, relay=None, more_flags=(), policy=POLICY):
         """`relay` makes of a node's peer port the way by which the other nodes reach it."""
         nodes, members = [], []
         for number in (1, 2, 3):
             peer = Port()
             flags = ["--cluster", "shop", "--node-id", number, "--peer-listen", peer, "--data", "data"]
-            nodes.append(Server(self, flags=[*flags, "--fsync", "os", "--log-max-bytes", "128MiB", *more_flags]))
+            nodes.append(Server(self, policy, [*flags, "--fsync", "os", "--log-max-bytes", "128MiB", *more_flags]))
             nodes[-1].name, nodes[-1].peer = f"node {number}", peer
             nodes[-1].number = number
             nodes[-1].way_in = relay(peer) if relay else peer
