@@ -29,7 +29,7 @@ use apply::{Apply, Rollback};
 pub(super) use diff::parse_diff_of_files;
 pub(super) use loading::{DUMMY_SEED, PolicyError, load_with_files};
 use loading::{compile, load};
-use output::{print, print_warnings};
+use output::{print, print_warning, print_warnings};
 use stored::{RUNNING, load_argument, load_stored};
 
 const EXIT_TESTS_FAILED: u8 = 1;
@@ -251,7 +251,15 @@ impl Sources {
                 Ok(policy) if policy.tests().is_empty() => {
                     untested.push_str(&format!("{name} has no tests\n"));
                 }
-                Ok(policy) => report.tests.extend(policy.run_tests().tests),
+                Ok(policy) => {
+                    if policy.handles().iter().any(|handle| handle.limits().has_permit_waits()) {
+                        print_warning(&format!(
+                            "{name}: tests do not wait for permits, so a full `concurrent` limit \
+                             denies requests that its `delay` would let wait"
+                        ));
+                    }
+                    report.tests.extend(policy.run_tests().tests);
+                }
                 Err(error) => {
                     if !self.json {
                         error.print();

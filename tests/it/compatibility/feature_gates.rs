@@ -153,6 +153,10 @@ const OF_FORMAT_8: &[Use] = &[];
 
 /// What is new in the release of format 9.
 const OF_FORMAT_9: &[Use] = &[
+    Policy(
+        "limit.credits = { per = ['account'], prepaid = true }\n\
+         limit.more = { concurrent = 9, lease = '1min', delay = '1s' }",
+    ),
     Import("override import", "limit,key,quota\nshop.*,*,allow\n"),
     Command("override set shop.* * allow --for 1h"),
 ];

@@ -6,6 +6,7 @@ mod attributes;
 mod built_in_policy;
 mod delay;
 mod null_attributes;
+mod permit_waits;
 mod permits;
 mod quota_tables;
 mod reports;

@@ -130,8 +130,10 @@ fn a_delay_needs_a_bucket_that_the_log_decides() {
     let delayed = policy("answer = 'memory'", "l = { bucket = '99/s', delay = '1s' }");
     assert_eq!((units(&delayed), delayed.language()), (vec![0], 5));
     assert_eq!(policy("", "l = { bucket = '99/s', delay = '1s' }").language(), 5);
+    assert_eq!(policy("", "l = { concurrent = 5, lease = '1min', delay = '1s' }").language(), 9);
     for (limit, error) in [
-        ("fixed = '9/s', delay = '1s'", "only for `bucket`"),
+        ("fixed = '9/s', delay = '1s'", "only for `bucket` and `concurrent`"),
+        ("concurrent = 5, lease = '1min', delay = '11min'", "between 1ms and 10min"),
         ("bucket = '9/s', delay = '11min'", "between 1ms and 10min"),
         ("bucket = '9/s', delay = '1500us'", "whole number of milliseconds"),
         ("bucket = '9/s', delay = '1s', charge = 'always'", "can delay requests"),
