@@ -18,6 +18,7 @@ use tollkeeper_protocol::response::{
     Provenance, ReleaseAnswer, Rendered, RenewAnswer, SessionAnswer, SetAnswer, Terse, UNLIMITED,
 };
 use tollkeeper_protocol::status::Align;
+use tollkeeper_protocol::wait::{Ticket, Wait, WaitAnswer};
 use tollkeeper_protocol::{
     Capabilities, Code, Decision, DecodeError, Envelope, Flags, Form, Intent, Op, Permit, PermitId,
     Reply, Request, RequestId, ReservationState, Response, Retry, next_frame,
@@ -71,12 +72,13 @@ fn valid(name: &str) -> Vector {
 }
 
 /// A decoded request has no ignorable bits, so these vectors cannot be encoded again from it.
-const ONE_WAY: [&str; 5] = [
+const ONE_WAY: [&str; 6] = [
     "check_ignorable_flag",
     "check_can_wait",
     "check_may_forget_id",
     "check_last_try",
     "hello_retries",
+    "hello_permit_waits",
 ];
 
 #[test]
@@ -88,7 +90,11 @@ fn valid_vectors_decode_and_encode_to_the_same_bytes() {
         assert_eq!(consumed, vector.bytes.len(), "{name}");
         let envelope = Envelope::Call(frame.header.call);
         let mut out = Vec::new();
-        if vector.is_request() {
+        if frame.header.op == Op::WAIT {
+            Wait::decode(&frame.message()).unwrap().encode(envelope, &mut out).unwrap();
+        } else if frame.header.op == Op::WAIT.answer() {
+            WaitAnswer::decode(&frame.message()).unwrap().encode(envelope, &mut out);
+        } else if vector.is_request() {
             let request =
                 Request::decode(&frame.message()).unwrap_or_else(|error| panic!("{name}: {error}"));
             if let Request::Batch(batch) = request {
@@ -163,10 +169,50 @@ fn a_hint_changes_only_the_flags() {
         ("check", Flags::CAN_WAIT, "check_can_wait"),
         ("check_once", Flags::LAST_TRY, "check_last_try"),
         ("hello", Flags::RETRIES, "hello_retries"),
+        ("hello", Flags::PERMIT_WAITS, "hello_permit_waits"),
     ] {
         let mut bytes = valid(plain).bytes;
         hint.set_in(&mut bytes);
         assert_eq!(bytes, valid(hinted).bytes, "{hinted}");
+    }
+}
+
+const TICKET: Ticket = Ticket(5_000_000_000);
+
+fn message(bytes: &[u8]) -> tollkeeper_protocol::Message<'_> {
+    let (frame, consumed) = next_frame(bytes, FRAME_BYTES_MAX).unwrap().unwrap();
+    assert_eq!(consumed, bytes.len());
+    frame.message()
+}
+
+#[test]
+fn wait_and_its_response_decode_to_the_expected_values_unless_truncated() {
+    let (request, response) = (valid("wait").bytes, valid("wait_ready").bytes);
+    let (mut request, mut response) = (message(&request), message(&response));
+    assert_eq!(Wait::decode(&request), Ok(Wait { ticket: TICKET, timeout_nanos: 1_000_000_000 }));
+    assert_eq!(WaitAnswer::decode(&response), Ok(WaitAnswer { is_ready: true }));
+
+    (request.body, response.body) = (&request.body[1..], &[]);
+    assert_eq!(Wait::decode(&request).unwrap_err().field, "timeout");
+    assert_eq!(WaitAnswer::decode(&response).unwrap_err().field, "ready");
+}
+
+#[test]
+fn a_ticket_is_the_last_eight_bytes_of_an_ordinary_frame() {
+    for (name, flag) in [("answer_terse_deny", Flags::WAITING), ("check_once", Flags::RESUMED)] {
+        let plain = valid(name).bytes;
+        let mut out = [&[1, 2, 3], &plain[..]].concat();
+        TICKET.append(flag, 3, &mut out);
+        let (mut plain, mut extended) = (message(&plain), message(&out[3..]));
+        assert_eq!(extended.flags, plain.flags.union(flag), "{name}");
+        assert_eq!(extended.body, [plain.body, b"\x00\xf2\x05\x2a\x01\0\0\0"].concat(), "{name}");
+
+        assert_eq!(Ticket::take(&mut plain, flag), None, "{name}");
+        assert_eq!(Ticket::take(&mut extended, flag), Some(TICKET), "{name}");
+        assert_eq!((extended.flags, extended.body), (plain.flags, plain.body), "{name}");
+
+        (extended.flags, extended.body) = (flag, &[0; 7]);
+        assert_eq!((Ticket::take(&mut extended, flag), extended.flags), (None, flag), "{name}");
     }
 }
 
