@@ -2,6 +2,9 @@
 
 #![cfg(feature = "client")]
 
+#[path = "client/permit_waits.rs"]
+mod permit_waits;
+
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -998,7 +1001,10 @@ impl PartitionedNode {
         let shared = node.clone();
         tokio::spawn(async move {
             let mut peer = Peer::accept(&listener, 256, 1).await;
-            assert_eq!(peer.hello, Flags::RETRIES.union(Flags::MAY_REORDER));
+            assert_eq!(
+                peer.hello,
+                Flags::RETRIES.union(Flags::MAY_REORDER).union(Flags::PERMIT_WAITS)
+            );
             let mut body = Vec::new();
             prepared(1, &[], WhenUnavailable::Allow, &mut body);
             while let Some(received) = peer.next().await {
@@ -1093,7 +1099,7 @@ async fn the_only_attempt_of_a_check_with_a_deadline_is_its_last() {
     let client = client.unwrap();
     let (handle, ()) =
         tokio::join!(client.prepare("media", None), peer.prepare(1, &[], WhenUnavailable::Allow));
-    assert_eq!(peer.hello, Flags::default());
+    assert_eq!(peer.hello, Flags::PERMIT_WAITS);
     let (handle, timed) =
         (handle.unwrap(), CheckArgs::new().deadline(long_timeout_options().deadline));
     let once = timed.clone().once(RequestId { session: 5, sequence: 6 });

@@ -28,6 +28,7 @@ use tollkeeper_protocol::response::{
     RenewAnswer, SessionAnswer, SetAnswer, Slot, StaticHeader, Terse,
 };
 use tollkeeper_protocol::status::{SlotUse, WhenUnavailable};
+use tollkeeper_protocol::wait::{Ticket, Wait, WaitAnswer};
 use tollkeeper_protocol::{
     Assembler, Capabilities, Code, Decision, Envelope, Flags, Op, Permit, PermitId, Request,
     Response, Retry,
@@ -55,6 +56,18 @@ impl PendingRequest {
 
     fn answer(&self, response: &Response<'_>) {
         let _ = self.output.send(self.encode(response));
+    }
+
+    fn deny_provisionally(&self) {
+        let mut frame = self.encode(&decision(Decision::Deny, None));
+        Ticket(1).append(Flags::WAITING, 0, &mut frame);
+        let _ = self.output.send(frame);
+    }
+
+    fn answer_ready(&self) {
+        let mut frame = Vec::new();
+        WaitAnswer { is_ready: true }.encode(Envelope::Call(self.call), &mut frame);
+        let _ = self.output.send(frame);
     }
 
     fn fail(&self, code: Code) {
@@ -149,7 +162,15 @@ async fn serve(
             let (op, call) = (frame.header.op, frame.header.call);
             let mut pending =
                 PendingRequest { text: String::new(), op, call, output: output.clone() };
-            match Request::decode(&frame.message()).unwrap() {
+            let mut message = frame.message();
+            if op == Op::WAIT {
+                let is_leaving = Wait::decode(&message).unwrap().timeout_nanos == 0;
+                pending.text = if is_leaving { "leave" } else { "wait" }.into();
+                let _ = to_test.send(pending);
+                continue;
+            }
+            let ticket = Ticket::take(&mut message, Flags::RESUMED);
+            match Request::decode(&message).unwrap() {
                 Request::Hello(hello) if !hello.credential.is_empty() => {
                     pending.fail(Code::Unauthenticated)
                 }
@@ -197,6 +218,9 @@ async fn serve(
                         Request::Report(report) => format!("report{}", values(report.values)),
                         other => format!("{other:?}"),
                     };
+                    if ticket.is_some() {
+                        pending.text.insert_str(0, "resumed ");
+                    }
                     if frame.header.flags.contains(Flags::LAST_TRY) {
                         pending.text.insert_str(0, "last ");
                     }
@@ -392,6 +416,57 @@ async fn a_permit_is_released_if_the_caller_leaves_during_the_check() {
     assert!(reply.await.unwrap_err().is_cancelled());
     check.answer(&decision(Decision::Allow, Some(LONG)));
     mock.expect("Release").await;
+}
+
+#[tokio::test]
+async fn a_request_waits_for_a_permit_and_is_denied_if_no_decision_follows() {
+    let mut mock = Mock::start(false).await;
+    let limiter = mock.builder().build().unwrap();
+    let reply = get(&limiter, "/");
+    mock.expect("check 1").await.deny_provisionally();
+    mock.expect("wait").await.answer_ready();
+    mock.expect("resumed check 2").await.answer(&decision(Decision::Allow, Some(LONG)));
+    assert!(text(reply).await.starts_with("401"));
+    mock.expect("Release").await;
+
+    let reply = get(&limiter, "/");
+    mock.expect("check 3").await.deny_provisionally();
+    mock.expect("wait").await.fail(Code::UnsupportedOp);
+    mock.expect("resumed check 4").await.fail(Code::UnsupportedFlag);
+    assert!(text(reply).await.starts_with("429"));
+}
+
+#[tokio::test]
+async fn a_caller_that_leaves_stops_waiting_and_keeps_no_permit() {
+    for counts_reports in [false, true] {
+        let mut mock = Mock::start(counts_reports).await;
+        let limiter = mock.builder().build().unwrap();
+        // Leave during the first attempt, during the WAIT, and during the next attempt.
+        for steps in 0..3 {
+            // The application panics if it is called, which is reported.
+            let reply = get(&limiter, "/panic");
+            let mut pending = mock.expect("check").await;
+            if steps > 0 {
+                pending.deny_provisionally();
+                pending = mock.expect("wait").await;
+            }
+            if steps > 1 {
+                pending.answer_ready();
+                pending = mock.expect("resumed check").await;
+            }
+            reply.abort();
+            assert!(reply.await.unwrap_err().is_cancelled());
+            if steps == 0 {
+                pending.deny_provisionally();
+            }
+            mock.expect("leave").await;
+            if steps > 1 {
+                pending.answer(&decision(Decision::Allow, Some(LONG)));
+                mock.expect("Release").await;
+            }
+        }
+        assert!(mock.requests.is_empty());
+    }
 }
 
 #[tokio::test]

@@ -54,8 +54,8 @@ pub(super) struct Check {
     count: Option<NonZeroU64>,
     #[command(flatten)]
     id: IdempotencyKeyArg,
-    /// Accept a delay instead of a denial from a bucket that allows delays. The command prints the
-    /// delay and does not wait
+    /// Accept a delay instead of a denial from a limit that allows delays. The command waits for a
+    /// permit of a concurrency limit. For a bucket, it prints the delay and does not wait
     #[arg(long)]
     can_wait: bool,
 }

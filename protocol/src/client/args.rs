@@ -17,6 +17,7 @@ use crate::codec::List;
 use crate::header::Flags;
 use crate::limits::COST_MAX;
 use crate::request::{Check, Form, Intent, RequestId};
+use crate::wait::Ticket;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum SlotRef {
@@ -48,6 +49,8 @@ pub struct CheckArgs {
     no_forward: bool,
     pub(super) hints: Flags,
     pub(super) id: Option<RequestId>,
+    /// `Some` once the check is waiting for a permit.
+    pub(super) ticket: Option<Ticket>,
     pub(super) deadline: Option<Duration>,
     at_least: Amounts,
     pub(super) lease: Option<Duration>,
@@ -115,10 +118,15 @@ impl CheckArgs {
         self
     }
 
-    /// Lets a bucket limit with `delay` delay the request instead of denying it.
+    /// Lets a limit with `delay` delay the request instead of denying it.
     ///
-    /// The caller must then wait for [`Answer::delay`](crate::client::Answer::delay) before
-    /// starting the request. Reservations are never delayed.
+    /// For a bucket, the caller must then wait for [`Answer::delay`](crate::client::Answer::delay)
+    /// before starting the request. Reservations are never delayed.
+    ///
+    /// For a concurrency limit, `check` itself waits until a permit is free or the `delay` has
+    /// passed, and the deadline applies to each attempt. A check that is waiting never fails open:
+    /// without a decision, it is denied. Drop the future to leave the queue. Peeks, reservations
+    /// and items of a batch never wait for a permit.
     pub fn can_wait(mut self) -> Self {
         self.hints = Flags::CAN_WAIT;
         self
@@ -187,6 +195,28 @@ impl CheckArgs {
         self
     }
 
+    pub(super) fn is_wait_allowed(&self) -> bool {
+        self.hints.contains(Flags::CAN_WAIT)
+    }
+
+    /// Returns whether the caller has set an idempotency key, which every attempt then carries.
+    pub(super) fn has_caller_key(&self) -> bool {
+        self.id.is_some() || self.trailers.as_deref().is_some_and(Trailers::has_request_id)
+    }
+
+    /// Replaces the slot indexes of `written_for` with names, so that the arguments stay valid
+    /// however often the handle is refreshed.
+    pub(super) fn with_named_slots(mut self, written_for: &Description) -> Self {
+        for (at, _) in &mut self.values {
+            if let SlotRef::Index(index) = at
+                && let Some(slot) = written_for.slots.get(*index)
+            {
+                *at = SlotRef::Name(slot.name.clone().into());
+            }
+        }
+        Self { ignores_unknown_slots: true, ..self }
+    }
+
     pub(super) fn for_last_attempt(self, id: Option<RequestId>) -> Self {
         Self { hints: self.hints.union(Flags::LAST_TRY), id, ..self }
     }
@@ -194,9 +224,10 @@ impl CheckArgs {
     /// Returns the hint flags for a connection whose `HELLO` had the flags `hello`.
     ///
     /// If a check has a deadline and neither the client nor the caller can retry it, its only
-    /// attempt is marked as the last.
+    /// attempt is marked as the last. A waiting check has no last attempt.
     pub(super) fn hints_for(&self, hello: Flags) -> Flags {
-        let is_only_attempt = !hello.contains(Flags::RETRIES) && self.id.is_none();
+        let is_only_attempt =
+            !hello.contains(Flags::RETRIES) && self.id.is_none() && self.ticket.is_none();
         self.hints.union(Flags::LAST_TRY.only_if(is_only_attempt && self.deadline.is_some()))
     }
 

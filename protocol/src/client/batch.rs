@@ -80,8 +80,9 @@ impl Client {
     /// Sends `items` in one frame, and returns their results in the same order.
     ///
     /// Each item is decided independently, and can fail independently. If an item's handle is
-    /// stale, the client refreshes the handle and retries the item once as a single check. An item
-    /// that the server does not decide is handled as in [`check`](Self::check).
+    /// stale, the client refreshes the handle and retries the item once by itself. An item that the
+    /// server does not decide is handled as in [`check`](Self::check). Items never wait for a
+    /// permit.
     ///
     /// # Errors
     ///
@@ -129,15 +130,39 @@ impl Client {
         let outcome = match outcome {
             Err(ClientError::Refused(error)) if error.is_stale_handle() => {
                 match self.refresh(handle, known, &error).await {
-                    Ok(fresh) => {
-                        self.try_decide(known, &fresh, args, DecisionRequest::Check(*intent)).await
-                    }
+                    Ok(fresh) => self.retry_item(handle, *intent, args, known, fresh).await,
                     Err(error) => Err(error),
                 }
             }
             outcome => outcome,
         };
         self.or_fallback(handle, outcome)
+    }
+
+    /// Sends one item again with the `fresh` description. An item that can wait goes in a batch of
+    /// its own, because a single check would be queued for a permit.
+    async fn retry_item(
+        &self,
+        handle: &Handle,
+        intent: Intent,
+        args: &CheckArgs,
+        known: &Description,
+        fresh: Arc<Description>,
+    ) -> Result<Answer, ClientError> {
+        if !args.is_wait_allowed() {
+            return Ok(self
+                .try_decide(known, &fresh, args, DecisionRequest::Check(intent))
+                .await?
+                .0);
+        }
+
+        let args = &args.clone().with_named_slots(known);
+        let mut frame = Vec::new();
+        let mut batch = BatchRequest::begin(0, &mut frame);
+        BatchItem::Handle { handle, intent, args }.encode(Some(&fresh), &mut batch)?;
+        batch.finish();
+        let frame = self.exchange(frame, args.deadline, None).await?;
+        batch_answers(&frame, &[Some(fresh)])?.pop().ok_or(ClientError::WrongAnswer)?
     }
 }
 

@@ -16,7 +16,9 @@ mod attempts;
 mod drain;
 mod id_allocator;
 mod leader;
+mod resume;
 
+use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -28,8 +30,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::node_state::NodeState;
 use super::{
-    Answer, CheckArgs, Client, ClientError, Counters, DecisionRequest, Handle, Options, Receipt,
-    SecretFiles, ServerInfo,
+    Answer, AttemptAnswer, CheckArgs, Client, ClientError, Counters, DecisionRequest, Handle,
+    Options, Receipt, SecretFiles, ServerInfo,
 };
 use crate::header::Flags;
 use crate::permit::PermitId;
@@ -248,7 +250,15 @@ impl Cluster {
         // A caller that sets an idempotency key expects a single charge, which rules out deciding
         // from a quota share.
         let first = if args.id.is_some() { charge } else { DecisionRequest::FirstTry };
-        let outcome = self.request_decision(handle, args, first).await;
+        let outcome = match self.request_decision(handle, args, first).await {
+            Ok(AttemptAnswer { answer, waiter: Some(waiter) }) => {
+                let attempt =
+                    |args| async move { Ok((self.resume_check(handle, args, first).await?, ())) };
+                let wait = waiter.wait_for_decision(answer, Some(self), args.clone(), attempt);
+                Ok(Box::pin(wait).await.0)
+            }
+            outcome => outcome.map(|attempt| attempt.answer),
+        };
         self.preferred().or_fallback(handle, outcome)
     }
 
@@ -272,7 +282,7 @@ impl Cluster {
         handle: &Handle,
         args: &CheckArgs,
         decision_request: DecisionRequest,
-    ) -> Result<Answer, ClientError> {
+    ) -> Result<AttemptAnswer, ClientError> {
         let call =
             |node, args, decision_request| self.attempt_at(node, handle, args, decision_request);
         self.exact_or_fallback(args, decision_request, call).await
@@ -288,7 +298,7 @@ impl Cluster {
         handle: &Handle,
         args: CheckArgs,
         decision_request: DecisionRequest,
-    ) -> Result<Answer, ClientError> {
+    ) -> Result<AttemptAnswer, ClientError> {
         let is_last = args.hints.contains(Flags::LAST_TRY);
         let is_peek = matches!(decision_request, DecisionRequest::Check(Intent::Peek));
         if !is_last {
@@ -296,17 +306,20 @@ impl Cluster {
         }
 
         let mut outcome = None;
-        if !is_last && !is_peek && self.0.leader_preference.claim_leader_probe(node) {
+        // A refused probe would cost a waiting check its turn.
+        let may_probe = !is_last && !is_peek && args.ticket.is_none();
+        if may_probe && self.0.leader_preference.claim_leader_probe(node) {
             let args = args.clone().no_forward();
             let response = node.decide_or_fail(handle, &args, decision_request).await;
             outcome = self.handle_probe_outcome(response);
         }
-        let answer = match outcome {
+        let attempt = match outcome {
             Some(outcome) => outcome?,
             None => node.decide_or_fail(handle, &args, decision_request).await?,
         };
 
-        self.0.leader_preference.record_answer(&answer);
+        let answer = &attempt.answer;
+        self.0.leader_preference.record_answer(answer);
         let is_logged = answer.provenance.log_index != 0;
         if is_last && is_logged {
             self.end_outage();
@@ -318,7 +331,7 @@ impl Cluster {
             let error = ErrorAnswer::new(Code::UnknownOutcome, "the node failed open");
             return Err(ClientError::refused(&error));
         }
-        Ok(answer)
+        Ok(attempt)
     }
 
     /// Like [`Client::peek`], with failover.
@@ -329,7 +342,7 @@ impl Cluster {
     pub async fn peek(&self, handle: &Handle, args: &CheckArgs) -> Result<Answer, ClientError> {
         let outcome =
             self.request_decision(handle, args, DecisionRequest::Check(Intent::Peek)).await;
-        self.preferred().or_fallback(handle, outcome)
+        self.preferred().or_fallback(handle, outcome.map(|attempt| attempt.answer))
     }
 
     /// Like [`Client::usage`], with failover.

@@ -7,7 +7,7 @@
 //!
 //! If a response carries a permit or a reservation and its caller has given up, the driver releases
 //! or cancels it. Requests with an idempotency key are exempt, because a retry gets the same permit
-//! or reservation.
+//! or reservation. Likewise, the driver removes an abandoned check from the queue for permits.
 //!
 //! In names, an *answer* is a response, and the type `Answer` is the response to a check. A `reply`
 //! channel delivers a response to its caller.
@@ -29,8 +29,9 @@ use super::error::{ClientError, ServerError};
 use super::handshake::{Connection, READ_BYTES, ReadHalf, WriteHalf, open};
 use super::node_state::NodeState;
 use super::options::Event;
+use super::permit_wait::{leave_command, provisional_ticket};
 use crate::framing::next_frame;
-use crate::header::{CALL_FIELD, Envelope, FLAGS_FIELD, Flags, Op};
+use crate::header::{CALL_FIELD, Envelope, FLAGS_FIELD, Flags, OP_FIELD, Op};
 use crate::limits::ANSWER_BYTES_MAX;
 use crate::permit::Permit;
 use crate::request::{Ping, Release, Reply, Request};
@@ -39,8 +40,11 @@ use crate::response::{Answer, Response};
 
 /// No more commands are dequeued while this much output is unwritten.
 const WRITE_BYTES_MAX: usize = 128 * 1024;
-/// The call id of keep-alive pings, whose responses are ignored.
-const KEEP_ALIVE_CALL: u64 = u64::MAX;
+/// This many pending `WAIT`s do not count toward the in-flight limit. A node queues fewer checks.
+const UNCOUNTED_WAITS_MAX: usize = 16_384;
+/// The call id of requests whose responses are ignored: keep-alive pings, and `WAIT`s that leave the
+/// queue.
+const IGNORED_CALL: u64 = u64::MAX;
 /// The call id of `NO_REPLY` requests. The server responds to these only with an error that closes
 /// the connection. Connection-level errors have the same id, so the driver handles both alike.
 const NO_REPLY_CALL: u64 = 0;
@@ -54,7 +58,7 @@ impl Envelope {
 #[derive(Debug)]
 pub(super) struct Command {
     pub(super) frame: Bytes,
-    /// `None` if the request gets no response.
+    /// `None` if the request gets no response, or is a `WAIT` whose response is ignored.
     pub(super) reply: Option<oneshot::Sender<Result<Bytes, ClientError>>>,
     /// Also receives the response if it carries a permit or a reservation.
     pub(super) copies: Option<AnswerCopySender>,
@@ -157,6 +161,7 @@ struct PendingCall {
     /// Whether the request has an idempotency key (`REQUEST_ID`), which is unrelated to its call
     /// id. If so, the caller may retry and get the same permit.
     has_id: bool,
+    is_wait: bool,
     copies: Option<AnswerCopySender>,
 }
 
@@ -180,6 +185,10 @@ fn has_request_id(frame: &[u8]) -> bool {
     flags.is_some_and(|flags| Flags(u16::from_le_bytes(flags)).contains(Flags::REQUEST_ID))
 }
 
+fn is_wait(frame: &[u8]) -> bool {
+    frame.get(OP_FIELD) == Some(&Op::WAIT.0.to_le_bytes())
+}
+
 /// The state of one established connection.
 struct Driver<'s> {
     state: &'s NodeState,
@@ -190,6 +199,8 @@ struct Driver<'s> {
     input: BytesMut,
     output: BytesMut,
     pending: HashMap<u64, PendingCall>,
+    /// How many of the pending calls are `WAIT`s.
+    pending_waits: usize,
     next_call: u64,
     in_flight_max: usize,
     going_away: bool,
@@ -209,6 +220,7 @@ impl<'s> Driver<'s> {
             input,
             output: BytesMut::with_capacity(READ_BYTES),
             pending: HashMap::new(),
+            pending_waits: 0,
             next_call: 1,
             in_flight_max,
             going_away: false,
@@ -272,7 +284,8 @@ impl<'s> Driver<'s> {
     }
 
     fn has_capacity(&self) -> bool {
-        self.pending.len() < self.in_flight_max && self.output.len() < WRITE_BYTES_MAX
+        let in_flight = self.pending.len() - self.pending_waits.min(UNCOUNTED_WAITS_MAX);
+        in_flight < self.in_flight_max && self.output.len() < WRITE_BYTES_MAX
     }
 
     /// Closes the connection after writing the remaining output, which may include `NO_REPLY`
@@ -296,14 +309,18 @@ impl<'s> Driver<'s> {
             self.last_read_at = Instant::now();
         }
 
+        let is_wait = is_wait(&command.frame);
         let call = match command.reply {
             Some(reply) => {
                 let call = self.next_call;
                 self.next_call += 1;
                 let has_id = has_request_id(&command.frame);
-                self.pending.insert(call, PendingCall { reply, has_id, copies: command.copies });
+                let copies = command.copies;
+                self.pending.insert(call, PendingCall { reply, has_id, is_wait, copies });
+                self.pending_waits += usize::from(is_wait);
                 call
             }
+            None if is_wait => IGNORED_CALL,
             None => NO_REPLY_CALL,
         };
 
@@ -323,7 +340,7 @@ impl<'s> Driver<'s> {
             };
             let frame = self.input.split_to(consumed).freeze();
 
-            if header.call == KEEP_ALIVE_CALL {
+            if header.call == IGNORED_CALL {
                 continue;
             }
             if header.call == NO_REPLY_CALL {
@@ -337,16 +354,18 @@ impl<'s> Driver<'s> {
     }
 
     fn deliver(&mut self, pending_call: PendingCall, flags: Flags, frame: Bytes) {
-        let PendingCall { reply, has_id, copies } = pending_call;
+        let PendingCall { reply, has_id, is_wait, copies } = pending_call;
+        self.pending_waits -= usize::from(is_wait);
         let has_acquired = flags.contains(Flags::PERMIT) || flags.contains(Flags::RESERVATION);
         if has_acquired && let Some(copies) = copies {
             // All attempts get the same permit or reservation, so a full channel already has it.
             let _ = copies.try_send(frame.clone());
         }
 
-        if let Err(Ok(frame)) = reply.send(Ok(frame))
-            && !has_id
-        {
+        let Err(Ok(frame)) = reply.send(Ok(frame)) else { return };
+        if let Some(ticket) = provisional_ticket(&frame) {
+            self.send(leave_command(ticket));
+        } else if !has_id {
             self.release_abandoned(&frame);
         }
     }
@@ -418,7 +437,7 @@ impl<'s> Driver<'s> {
 
         let ping = Ping { payload: &[] };
         let mut frame = Vec::new();
-        if ping.encode(Envelope::Call(KEEP_ALIVE_CALL), &mut frame).is_ok() {
+        if ping.encode(Envelope::Call(IGNORED_CALL), &mut frame).is_ok() {
             self.output.extend_from_slice(&frame);
         }
         self.last_write_at = Instant::now();

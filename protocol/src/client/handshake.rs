@@ -16,7 +16,7 @@ use super::error::ClientError;
 use super::node_state::NodeState;
 use super::options::{Options, ServerInfo};
 use crate::framing::next_frame;
-use crate::header::Envelope;
+use crate::header::{Envelope, Flags};
 use crate::limits::{ANSWER_BYTES_MAX, IN_FLIGHT_MAX, VERSION_MAX, VERSION_MIN};
 use crate::request::Hello;
 use crate::response::Response;
@@ -87,7 +87,7 @@ fn hello_frame(state: &NodeState, token: Option<&str>) -> Result<Vec<u8>, Client
 
     let mut output = Vec::new();
     hello.encode(Envelope::Call(0), &mut output)?;
-    state.hello_flags.set_in(&mut output);
+    state.hello_flags.union(Flags::PERMIT_WAITS).set_in(&mut output);
     Ok(output)
 }
 

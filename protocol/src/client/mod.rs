@@ -28,6 +28,7 @@ mod handle;
 mod handshake;
 mod node_state;
 mod options;
+mod permit_wait;
 mod permits;
 mod reservation;
 mod secrets;
@@ -56,6 +57,7 @@ pub use trailers::Trailers;
 
 old_names!(client);
 
+use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -75,9 +77,11 @@ use crate::request::{
 use crate::reservation::{FollowUp, ReservationId, Reserve, Step};
 use crate::response::{PrepareAnswer, Response};
 use crate::status::Code;
+use crate::wait::Ticket;
 use connection::{AnswerCopySender, Command};
 use handshake::Connection;
 use node_state::NodeState;
+use permit_wait::{AttemptAnswer, Waiter};
 use trailers::with_trailers;
 
 /// The maximum number of requests that can queue for a connection that is at its in-flight limit.
@@ -147,6 +151,10 @@ impl Client {
         &self.state.addr
     }
 
+    fn is_same_node(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.state, &other.state)
+    }
+
     /// Returns what the server reported in the most recent handshake.
     pub fn server(&self) -> Arc<ServerInfo> {
         self.state.server()
@@ -185,6 +193,8 @@ impl Client {
     ///
     /// If the handle is stale, nothing is charged, so the client refreshes the handle and retries
     /// once.
+    ///
+    /// With [`CheckArgs::can_wait`], the call may wait for a permit beyond its deadline.
     ///
     /// # Errors
     ///
@@ -230,7 +240,15 @@ impl Client {
         args: &CheckArgs,
         decision_request: DecisionRequest,
     ) -> Result<Answer, ClientError> {
-        let outcome = self.decide_or_fail(handle, args, decision_request).await;
+        let outcome = match self.decide_or_fail(handle, args, decision_request).await {
+            Ok(AttemptAnswer { answer, waiter: Some(waiter) }) => {
+                let attempt = |args| async move {
+                    Ok((self.decide_or_fail(handle, &args, decision_request).await?, ()))
+                };
+                Ok(Box::pin(waiter.wait_for_decision(answer, None, args.clone(), attempt)).await.0)
+            }
+            outcome => outcome.map(|attempt| attempt.answer),
+        };
         self.or_fallback(handle, outcome)
     }
 
@@ -265,16 +283,17 @@ impl Client {
         handle: &Handle,
         args: &CheckArgs,
         decision_request: DecisionRequest,
-    ) -> Result<Answer, ClientError> {
+    ) -> Result<AttemptAnswer, ClientError> {
         let known = handle.description();
-        let outcome = self.try_decide(&known, &known, args, decision_request).await;
-        let Err(ClientError::Refused(error)) = &outcome else { return outcome };
-        if !error.is_stale_handle() {
-            return outcome;
-        }
-
-        let fresh = self.refresh(handle, &known, error).await?;
-        self.try_decide(&known, &fresh, args, decision_request).await
+        let (answer, ticket) = match self.try_decide(&known, &known, args, decision_request).await {
+            Err(ClientError::Refused(error)) if error.is_stale_handle() => {
+                let fresh = self.refresh(handle, &known, &error).await?;
+                self.try_decide(&known, &fresh, args, decision_request).await?
+            }
+            outcome => outcome?,
+        };
+        let waiter = ticket.map(|ticket| Waiter::new(self.clone(), ticket, known));
+        Ok(AttemptAnswer { answer, waiter })
     }
 
     /// Updates a stale handle from the description inside `error`, or else by preparing it again.
@@ -296,14 +315,14 @@ impl Client {
     }
 
     /// Makes one attempt with `description`. The slots in `args` refer to `written_for`, which may
-    /// be an older description.
+    /// be an older description. Also returns the ticket of a provisional denial.
     async fn try_decide(
         &self,
         written_for: &Description,
         description: &Description,
         args: &CheckArgs,
         decision_request: DecisionRequest,
-    ) -> Result<Answer, ClientError> {
+    ) -> Result<(Answer, Option<Ticket>), ClientError> {
         let values = args.values_for(written_for, description)?;
         let costs = args.costs_for(description);
         let minimums = args.minimums_for(description);
@@ -325,13 +344,18 @@ impl Client {
         }
         args.hints_for(self.state.hello_flags).set_in(&mut frame);
 
-        let exchange = |frame| self.exchange(frame, args.deadline, args.copies.as_ref());
+        let exchange = |mut frame| {
+            if let Some(ticket) = args.ticket {
+                ticket.append(Flags::RESUMED, 0, &mut frame);
+            }
+            self.exchange(frame, args.deadline, args.copies.as_ref())
+        };
         let frame = with_trailers(args.trailers.as_deref(), frame, exchange).await?;
         #[cfg(feature = "tower")]
         if let Some(last) = &args.last_answer {
             *last.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = frame.clone();
         }
-        decode_answer(&frame, Some(description))
+        Ok((decode_answer(&frame, Some(description))?, permit_wait::provisional_ticket(&frame)))
     }
 
     /// Checks inline limits, which the caller defines instead of the policy, and charges all of
@@ -468,7 +492,7 @@ impl Client {
                     may_retry = false;
                 }
                 Ok(Response::Error(error)) => return Err(ClientError::refused(&error)),
-                Err(error) if usage::usage_message(&bytes).is_none() => return Err(error),
+                Err(error) if !is_decoded_separately(&bytes) => return Err(error),
                 _ => return Ok(bytes),
             }
         }
@@ -502,6 +526,11 @@ fn decode_response(frame: &[u8]) -> Result<Response<'_>, ClientError> {
         Ok(Some((frame, _))) => Response::decode(&frame.message()).map_err(ClientError::BadAnswer),
         _ => Err(ClientError::WrongAnswer),
     }
+}
+
+/// Returns whether `frame` is a response for which [`Response`] has no variant.
+fn is_decoded_separately(frame: &[u8]) -> bool {
+    usage::usage_message(frame).is_some() || permit_wait::wait_message(frame).is_some()
 }
 
 fn decode_answer(frame: &[u8], description: Option<&Description>) -> Result<Answer, ClientError> {

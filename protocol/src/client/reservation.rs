@@ -198,6 +198,7 @@ impl Cluster {
         // reservation.
         let task = tokio::spawn(async move {
             let outcome = cluster.request_decision(&handle, &args, DecisionRequest::Reserve).await;
+            let outcome = outcome.map(|attempt| attempt.answer);
             let answer = cluster.preferred().or_fallback(&handle, outcome)?;
             Ok(Reservation::guard(answer, cluster, args.meters()))
         });

@@ -9,8 +9,10 @@ use bytes::Bytes;
 
 use super::ClientError;
 use crate::framing::next_frame;
+use crate::header::Flags;
 use crate::limits::ANSWER_BYTES_MAX;
 use crate::trailer::{AnswerTrailer, Trailer};
+use crate::wait::Ticket;
 
 /// A request [`Trailer`], together with storage for the [`AnswerTrailer`] of the response.
 #[derive(Debug)]
@@ -29,6 +31,10 @@ impl Trailers {
             charged_wall_nanos,
             answer: Mutex::default(),
         })
+    }
+
+    pub(super) fn has_request_id(&self) -> bool {
+        !self.request_id.is_empty()
     }
 
     /// Removes and returns the [JSON trailer](AnswerTrailer::json) of the latest response, if that
@@ -56,8 +62,10 @@ where
     if let Some(trailers) = trailers
         && let Ok(Some((frame, _))) = next_frame(&answer, ANSWER_BYTES_MAX)
     {
-        let json = AnswerTrailer::of(frame.message())
-            .map(|found| String::from_utf8_lossy(found.json).into());
+        let mut message = frame.message();
+        Ticket::take(&mut message, Flags::WAITING);
+        let json =
+            AnswerTrailer::of(message).map(|found| String::from_utf8_lossy(found.json).into());
         *trailers.answer.lock().unwrap_or_else(PoisonError::into_inner) = json;
     }
     Ok(answer)

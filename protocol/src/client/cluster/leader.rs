@@ -98,10 +98,10 @@ impl Cluster {
 
     /// Returns the probe's outcome, unless it is `NOT_LEADER`. In that case, starts the search for
     /// the leader and returns `None`, and the caller must resend the check without `NO_FORWARD`.
-    pub(super) fn handle_probe_outcome(
+    pub(super) fn handle_probe_outcome<T>(
         &self,
-        outcome: Result<Answer, ClientError>,
-    ) -> Option<Result<Answer, ClientError>> {
+        outcome: Result<T, ClientError>,
+    ) -> Option<Result<T, ClientError>> {
         let leader = match &outcome {
             Ok(_) => {
                 self.0.leader_preference.backoff_millis.store(PROBE_BACKOFF_MILLIS_MIN, Relaxed);

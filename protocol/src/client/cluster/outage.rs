@@ -44,7 +44,7 @@ impl OutageState {
 
 impl Cluster {
     /// Retries `call` for an exact decision, and then makes a last attempt that accepts local
-    /// fallback.
+    /// fallback. A check that is waiting for a permit makes no last attempt.
     ///
     /// An idempotency key in `args` goes with every attempt, because an earlier call with that key
     /// may have been charged. Without one, the call allocates its own.
@@ -56,7 +56,7 @@ impl Cluster {
     ) -> Result<T, ClientError> {
         let deadline = args.deadline.unwrap_or(self.0.deadline);
         let until = Instant::now() + deadline;
-        let last_attempt_budget = Some(deadline / LAST_ATTEMPT_DIVISOR);
+        let last_attempt_budget = args.ticket.is_none().then(|| deadline / LAST_ATTEMPT_DIVISOR);
         let mut attempts = self.attempts(until).with_last_attempt(last_attempt_budget);
         let is_peek = matches!(decision_request, DecisionRequest::Check(Intent::Peek));
         let caller_id = args.id.filter(|_| !is_peek);

@@ -6,7 +6,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use tokio::sync::{Mutex, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::{Cluster, SteadyRetry};
 use crate::client::connection::Command;
@@ -85,7 +85,7 @@ impl Cluster {
             let _ = self.preferred().commands.try_send(command);
         }
 
-        let (_, within) = self.attempts(Instant::now() + self.0.deadline).begin();
+        let within = self.attempt_timeout(self.0.deadline);
         async move {
             let _tracked = tracked;
             let Ok(Ok(Ok(frame))) = timeout(within, answered).await else { return false };

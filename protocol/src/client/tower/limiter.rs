@@ -1,10 +1,12 @@
 //! The client behind the layer, for one API on one cluster. This module is independent of HTTP.
 
+use alloc::boxed::Box;
 use alloc::format;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::fmt;
+use core::future::pending;
 use std::io;
 use std::sync::OnceLock;
 
@@ -17,8 +19,10 @@ use super::health::CallTimeout;
 use super::state::LimiterState;
 use super::{Builder, HeldPermit};
 use crate::client::{
-    Answer, CheckArgs, ClientError, DecisionRequest, Description, Reservation, decode_answer,
+    Answer, AttemptAnswer, CheckArgs, ClientError, DecisionRequest, Description, Reservation,
+    Waiter, decode_answer,
 };
+use crate::header::Flags;
 use crate::request::Intent;
 
 /// A tower layer that rate limits requests by one API of the policy. Clones share their
@@ -38,6 +42,8 @@ struct GuardedAnswer {
     answer: Answer,
     permit: Option<HeldPermit>,
     reservation: Option<Reservation>,
+    /// After a provisional denial, the check's place in the queue and its arguments.
+    waiting: Option<Box<(Waiter, CheckArgs)>>,
 }
 
 impl Builder {
@@ -82,16 +88,46 @@ impl Limiter {
     ///
     /// # Errors
     ///
-    /// Returns a [`ClientError`] whenever the server does not decide.
+    /// Returns a [`ClientError`] whenever the server does not decide, unless the check was already
+    /// waiting for a permit. Such a check is denied instead.
     pub async fn check(
         &self,
-        args: CheckArgs,
+        mut args: CheckArgs,
     ) -> Result<(Answer, Option<HeldPermit>), ClientError> {
+        let delay_slot = args.is_wait_allowed().then(|| self.state.delayed_slots.try_acquire());
+        if matches!(delay_slot, Some(Err(_))) {
+            args.hints = args.hints.without(Flags::CAN_WAIT);
+        }
+        self.check_while_wanted(args, pending()).await?.ok_or(ClientError::Closed)
+    }
+
+    /// Like [`check`](Self::check), but returns `None` if `caller_left` completes while the check
+    /// is waiting for a permit.
+    pub(super) async fn check_while_wanted(
+        &self,
+        args: CheckArgs,
+        caller_left: impl Future<Output = ()>,
+    ) -> Result<Option<(Answer, Option<HeldPermit>)>, ClientError> {
         let charge = DecisionRequest::Check(Intent::Charge);
         let decision_request = if args.id.is_some() { charge } else { DecisionRequest::FirstTry };
-        let GuardedAnswer { answer, permit, .. } =
+        let GuardedAnswer { answer, permit, waiting, .. } =
             self.request_decision(args, decision_request).await?;
-        Ok((answer, permit))
+        let Some(waiting) = waiting else { return Ok(Some((answer, permit))) };
+
+        // Only the attempts pass the circuit breaker, and count as calls in flight.
+        let attempt = |args| async move {
+            let GuardedAnswer { answer, permit, waiting, .. } =
+                self.request_decision(args, decision_request).await?;
+            Ok((AttemptAnswer { answer, waiter: waiting.map(|waiting| waiting.0) }, permit))
+        };
+        let (waiter, args) = *waiting;
+        let wait =
+            Box::pin(waiter.wait_for_decision(answer, Some(self.state.cluster()), args, attempt));
+        tokio::select! {
+            biased;
+            () = caller_left => Ok(None),
+            checked = wait => Ok(Some(checked)),
+        }
     }
 
     /// Returns the decision that [`check`](Self::check) would make, without charging anything.
@@ -178,23 +214,29 @@ async fn decide_guarded(
         args.deadline.is_some_and(|call_deadline| call_deadline < state.settings.options.deadline);
     let call_timeout =
         if has_short_deadline { CallTimeout::Hasty } else { CallTimeout::WholeTimeout };
-    let decide = state.decide(args, decision_request);
+    let decide = state.decide(&mut args, decision_request);
     let outcome = state.health.call(state.cluster(), call_timeout, decide).await;
+    args.copies = None;
 
-    let has_acquired =
-        outcome.as_ref().is_ok_and(|answer| answer.permit.is_some() || answer.receipt.is_some());
+    let is_permit_wanted = outcome.as_ref().is_ok_and(|AttemptAnswer { answer, waiter }| {
+        // With the caller's key, the next attempt gets the permit of a late response.
+        let is_resumed_with_key = waiter.is_some() && args.has_caller_key();
+        answer.permit.is_some() || answer.receipt.is_some() || is_resumed_with_key
+    });
     let are_attempts_over = copies.is_closed() && copies.is_empty();
-    if !are_attempts_over && !has_acquired {
+    if !are_attempts_over && !is_permit_wanted {
         tokio::spawn(release_abandoned(state.clone(), copies));
     }
-    outcome.map(|answer| guard_answer(state, answer, &named))
+    let AttemptAnswer { answer, waiter } = outcome?;
+    let waiting = waiter.map(|waiter| Box::new((waiter, args)));
+    Ok(GuardedAnswer { waiting, ..guard_answer(state, answer, &named) })
 }
 
 fn guard_answer(state: Arc<LimiterState>, answer: Answer, named: &[String]) -> GuardedAnswer {
     let named = named.iter().map(String::as_str);
     let (answer, reservation) = Reservation::guard(answer, state.cluster().clone(), named);
     let permit = answer.permit.map(|permit| HeldPermit::new(state, permit));
-    GuardedAnswer { answer, permit, reservation }
+    GuardedAnswer { answer, permit, reservation, waiting: None }
 }
 
 /// Releases the permits and reservations in responses that arrive after their call has ended.

@@ -92,13 +92,10 @@ impl<S> Limited<S> {
                 let response = inner.call(Request::from_parts(head, body)).await?;
                 return Ok(response.map(ResponseBody::from_service));
             }
-            Ok(check_inputs) if delay_slot.is_ok() => {
-                limiter
-                    .check_request(&mut head, check_inputs, check_inputs.to_args().can_wait())
-                    .await
-            }
             Ok(check_inputs) => {
-                limiter.check_request(&mut head, check_inputs, check_inputs.to_args()).await
+                let args = check_inputs.to_args();
+                let args = if delay_slot.is_ok() { args.can_wait() } else { args };
+                limiter.check_request(&mut head, check_inputs, args, permit_sender.closed()).await
             }
             Err(error) => {
                 let text = format!("the function for attributes or costs failed: {error}");

@@ -14,8 +14,8 @@ use super::Builder;
 use super::health::{CallTimeout, Health, PROBE_INTERVAL};
 use super::log::{Warning, WarningThrottle};
 use crate::client::{
-    Answer, CheckArgs, ClientError, Cluster, DecisionRequest, Description, Event, Handle, OnEvent,
-    SecretFiles,
+    AttemptAnswer, CheckArgs, ClientError, Cluster, DecisionRequest, Description, Event, Handle,
+    OnEvent, SecretFiles,
 };
 
 /// How often throttled warnings are flushed.
@@ -124,22 +124,25 @@ impl LimiterState {
         }
     }
 
+    /// Prepares the API if necessary, and requests a decision. Leaves `args` as it was.
     pub(super) async fn decide(
         &self,
-        args: CheckArgs,
+        args: &mut CheckArgs,
         decision_request: DecisionRequest,
-    ) -> Result<Answer, ClientError> {
+    ) -> Result<AttemptAnswer, ClientError> {
         let until = Instant::now() + args.deadline.unwrap_or(self.settings.options.deadline);
         let handle = self.prepared_handle().await?;
-        let args = args.deadline(until.saturating_duration_since(Instant::now()));
-        let answer = self.cluster().request_decision(handle, &args, decision_request).await?;
+        let deadline = args.deadline.replace(until.saturating_duration_since(Instant::now()));
+        let outcome = self.cluster().request_decision(handle, args, decision_request).await;
+        args.deadline = deadline;
+        let attempt = outcome?;
 
         // A new policy can change `when_unavailable` or `counts_reports` without changing the
         // layout.
-        if answer.provenance.policy_version != handle.description().policy_version {
+        if attempt.answer.provenance.policy_version != handle.description().policy_version {
             self.outdated.notify_one();
         }
-        Ok(answer)
+        Ok(attempt)
     }
 
     pub(super) async fn prepared_handle(&self) -> Result<&Handle, ClientError> {

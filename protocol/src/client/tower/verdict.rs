@@ -36,6 +36,7 @@ impl Limiter {
         head: &mut Parts,
         check_inputs: &CheckInputs,
         args: CheckArgs,
+        caller_left: impl Future<Output = ()>,
     ) -> Verdict {
         let hides_limit = match check_inputs.escape_dot_segments() {
             Some(path) => {
@@ -57,7 +58,7 @@ impl Limiter {
         let mut args = args.form(Form::FULL);
         let frame = Arc::default();
         args.last_answer = Some(Arc::clone(&frame));
-        let outcome = self.check(args).await;
+        let outcome = self.check_while_wanted(args, caller_left).await;
         self.state.warn_if_proxied(head, check_inputs);
 
         // The description may have arrived or changed during the check.
@@ -65,7 +66,9 @@ impl Limiter {
             return self.bad_request(&fault);
         }
         let (mut answer, permit) = match outcome {
-            Ok(checked) => checked,
+            Ok(Some(checked)) => checked,
+            // The caller has disconnected, so this response is never read.
+            Ok(None) => return Verdict::Refuse(Response::default()),
             Err(error) => return self.error_verdict(&error),
         };
 
@@ -131,7 +134,8 @@ impl Limiter {
                 "the server failed open, so a request passed without a decision"
             };
             self.state.warn(Warning::FailedOpen, text.into());
-        } else if !answer.is_local() {
+        } else if !answer.is_local() && !self.state.health.is_down() {
+            // While the breaker is open, a waiting check ends with an earlier provisional denial.
             self.state.record_decision();
         }
 

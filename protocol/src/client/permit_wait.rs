@@ -1,0 +1,159 @@
+//! Waits for a permit of a concurrency limit with `delay` (section 6.10 of `SPEC.md`).
+//!
+//! The server responds promptly to every `CHECK`, so a waiting check is a series of attempts. After
+//! a provisional denial, the client sends `WAIT` until the node says to try again. A waiting check
+//! never fails open: if an attempt gets no decision, the latest provisional denial is the result.
+
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
+
+use super::connection::Command;
+use super::{Answer, CheckArgs, Client, ClientError, Cluster, Description};
+use crate::framing::{Message, next_frame};
+use crate::header::{Envelope, Flags, Op};
+use crate::limits::ANSWER_BYTES_MAX;
+use crate::wait::{Ticket, Wait, WaitAnswer};
+
+/// The client gives up after this long. The longest `delay` of a policy is shorter.
+const WAIT_MAX: Duration = Duration::from_secs(11 * 60);
+/// The shortest timeout of a `WAIT`, so that a check with a short deadline does not poll.
+const WAIT_TIMEOUT_MIN: Duration = Duration::from_millis(50);
+/// The shortest interval between the `WAIT`s of a check, in case the server never holds one back.
+const WAIT_INTERVAL_MIN: Duration = Duration::from_millis(10);
+
+/// The response to one attempt of a check.
+pub(super) struct AttemptAnswer {
+    pub(super) answer: Answer,
+    /// `Some` if `answer` is a provisional denial.
+    pub(super) waiter: Option<Waiter>,
+}
+
+/// A check's place in a node's queue for permits. Dropping the waiter leaves the queue.
+pub(super) struct Waiter {
+    node: Client,
+    ticket: Ticket,
+    /// The description that the check's slot indexes refer to.
+    written_for: Arc<Description>,
+    is_queued: bool,
+}
+
+impl Waiter {
+    pub(super) fn new(node: Client, ticket: Ticket, written_for: Arc<Description>) -> Self {
+        Self { node, ticket, written_for, is_queued: true }
+    }
+
+    /// Waits for a permit, and returns the check's decision with the guard of its attempt.
+    ///
+    /// `attempt` sends the check again. `cluster` is `None` for a single-node client.
+    pub(super) async fn wait_for_decision<G: Default, F>(
+        mut self,
+        mut denial: Answer,
+        cluster: Option<&Cluster>,
+        args: CheckArgs,
+        attempt: impl Fn(CheckArgs) -> F,
+    ) -> (Answer, G)
+    where
+        F: Future<Output = Result<(AttemptAnswer, G), ClientError>>,
+    {
+        let mut args = args.with_named_slots(&self.written_for);
+        let timeout = self.wait_timeout(cluster, &args);
+        let mut next_wait_at = Instant::now();
+        let gives_up_at = next_wait_at + WAIT_MAX;
+
+        while next_wait_at < gives_up_at {
+            if Instant::now() < next_wait_at {
+                sleep_until(next_wait_at).await;
+            }
+            next_wait_at = Instant::now() + WAIT_INTERVAL_MIN;
+            let outcome = self.send_wait(timeout).await;
+            if let (Err(ClientError::TimedOut { .. }), Some(cluster)) = (&outcome, cluster) {
+                cluster.fail_over_from(&self.node);
+            }
+            // Waiters at a follower lose to those at the leader, so follow the client's other calls.
+            if !self.is_at_preferred_node(cluster) {
+                self.leave();
+            } else if matches!(outcome, Ok(WaitAnswer { is_ready: false })) {
+                continue;
+            }
+
+            args.ticket = Some(self.ticket);
+            let Ok((AttemptAnswer { answer, waiter }, guard)) = attempt(args.clone()).await else {
+                break;
+            };
+            // A node that responds to an attempt has already replaced or removed its waiter.
+            match waiter {
+                Some(next) => {
+                    self.is_queued &= !next.node.is_same_node(&self.node);
+                    (self, denial) = (next, answer);
+                }
+                None if answer.failed_open && answer.provenance.log_index == 0 => break,
+                None => {
+                    self.is_queued &= !self.is_at_preferred_node(cluster);
+                    return (answer, guard);
+                }
+            }
+        }
+        (denial, G::default())
+    }
+
+    /// Returns the timeout of one attempt, unless a held response would then look like a stalled
+    /// connection.
+    fn wait_timeout(&self, cluster: Option<&Cluster>, args: &CheckArgs) -> Duration {
+        let options = &self.node.state.options;
+        let deadline = args.deadline.unwrap_or(options.deadline);
+        let timeout = cluster.map_or(deadline, |cluster| cluster.attempt_timeout(deadline));
+        timeout.min(options.stalled_after).max(WAIT_TIMEOUT_MIN)
+    }
+
+    fn is_at_preferred_node(&self, cluster: Option<&Cluster>) -> bool {
+        cluster.is_none_or(|cluster| cluster.preferred().is_same_node(&self.node))
+    }
+
+    async fn send_wait(&self, timeout: Duration) -> Result<WaitAnswer, ClientError> {
+        let request = wait_frame(self.ticket, timeout);
+        let frame = self.node.exchange(request, Some(timeout), None).await?;
+        let message = wait_message(&frame).ok_or(ClientError::WrongAnswer)?;
+        WaitAnswer::decode(&message).map_err(ClientError::BadAnswer)
+    }
+
+    fn leave(&mut self) {
+        if core::mem::take(&mut self.is_queued) {
+            // If the command queue is full, the waiter lapses at the server after one timeout.
+            let _ = self.node.commands.try_send(leave_command(self.ticket));
+        }
+    }
+}
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}
+
+/// Returns the command that removes the check with `ticket` from the queue.
+pub(super) fn leave_command(ticket: Ticket) -> Command {
+    Command::without_reply(wait_frame(ticket, Duration::ZERO))
+}
+
+fn wait_frame(ticket: Ticket, timeout: Duration) -> Vec<u8> {
+    let timeout_nanos = u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX);
+    let mut frame = Vec::new();
+    // Encoding a `WAIT` never fails.
+    let _ = Wait { ticket, timeout_nanos }.encode(Envelope::UNNUMBERED, &mut frame);
+    frame
+}
+
+/// Returns the ticket in `frame` if it is a provisional denial.
+pub(super) fn provisional_ticket(frame: &[u8]) -> Option<Ticket> {
+    let (frame, _) = next_frame(frame, ANSWER_BYTES_MAX).ok()??;
+    Ticket::take(&mut frame.message(), Flags::WAITING)
+}
+
+/// Returns the message in `frame` if it is the response to a `WAIT` request.
+pub(super) fn wait_message(frame: &[u8]) -> Option<Message<'_>> {
+    let (frame, _) = next_frame(frame, ANSWER_BYTES_MAX).ok()??;
+    Some(frame.message()).filter(|message| message.op == Op::WAIT.answer())
+}
