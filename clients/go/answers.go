@@ -218,7 +218,19 @@ func readDecision(f frame, h *handle) (Decision, error) {
 	if f.flags&flagSubject != 0 {
 		d.Account, d.Tier = r.text(), r.text()
 	}
+	if f.flags&flagWaiting != 0 {
+		r.require(!d.Allowed)
+		r.take(uint64(max(len(r.b)-8, 0)))
+		d.waiter = &waiter{ticket: r.uint(8)}
+	}
 	return d, r.err()
+}
+
+// readReady decodes the response to WAIT, and reports whether to send the check again now.
+func readReady(f frame) (bool, error) {
+	r := reader{b: f.body}
+	isReady := r.uint(1) != 0
+	return isReady, r.err()
 }
 
 func readResponse(r *reader, h *handle, d *Decision) {

@@ -29,6 +29,10 @@ type Option uint16
 
 // CanWait lets a bucket limit that is configured with a delay postpone a request instead of denying
 // it. The caller must then wait for [Decision.Delay] before starting the request.
+//
+// CanWait also makes [Client.Check] block while a concurrency limit with a delay has no free
+// permit. That wait does not count against [Config.Timeout], and never fails open: if no decision
+// arrives, or the context's deadline expires, the result is a denial.
 const CanWait Option = flagCanWait
 
 func flagsOf(options []Option) uint16 {
@@ -74,6 +78,7 @@ type Decision struct {
 	clusterTime      uint64
 	unmatched        bool
 	fromMemory       bool
+	waiter           *waiter // set if the denial is provisional
 }
 
 // Limit is the state of one limit after a decision. A value of [math.MaxInt64] means unlimited.
@@ -162,7 +167,12 @@ func (c *Client) Close() error {
 // setting. With [ErrBadRequest] or [ErrRefused], the decision is a denial with status 400 or 500
 // respectively. If ctx is cancelled, the decision is a denial and nothing is logged.
 func (c *Client) Check(ctx context.Context, attributes Attributes, costs Costs, options ...Option) (Decision, error) {
-	return c.decide(ctx, question{op: opCheck, flags: flagsOf(options), attributes: attributes, Estimate: Estimate{Costs: costs}})
+	q := question{op: opCheck, flags: flagsOf(options), attributes: attributes, Estimate: Estimate{Costs: costs}}
+	d, err := c.decide(ctx, q)
+	if d.waiter != nil {
+		return c.awaitPermit(ctx, q, d)
+	}
+	return d, err
 }
 
 // Peek is like [Client.Check], but does not charge any limit.
@@ -202,20 +212,33 @@ func (c *Client) amend(k *call, q question) error {
 
 // decide requests a decision from a server, and returns the fallback decision if the call fails.
 func (c *Client) decide(ctx context.Context, q question) (Decision, error) {
+	d, err := c.requestDecision(&call{client: c, ctx: ctx}, q)
+	if err != nil {
+		return c.fallback(err), err
+	}
+	return d, nil
+}
+
+// requestDecision returns a server's decision, which may be a provisional denial.
+func (c *Client) requestDecision(k *call, q question) (Decision, error) {
 	var d Decision
 	var kept [16]byte
+	var keptWaiter *waiter
 	finished := make(chan struct{})
 	defer close(finished)
-	late := func(answer frame, h *handle) {
+	late := func(answer frame, h *handle, from *connection) {
 		// Wait for the call to finish, because a retry may return the same permit or reservation.
 		<-finished
-		if other, err := readDecision(answer, h); err == nil && other.held() != kept {
+		other, err := readDecision(answer, h)
+		if err == nil && other.waiter != nil {
+			other.waiter.connection = from
+			other.waiter.leaveUnless(keptWaiter)
+		} else if err == nil && other.held() != kept {
 			c.giveBack(other)
 		}
 	}
 	q.flags |= flagRendered | flagDeadline
-	k := call{client: c, ctx: ctx}
-	err := c.ask(&k, &q, late, func(answer frame, h *handle) (err error) {
+	err := c.ask(k, &q, late, func(answer frame, h *handle) (err error) {
 		if d, err = readDecision(answer, h); err != nil {
 			return err
 		}
@@ -232,9 +255,14 @@ func (c *Client) decide(ctx context.Context, q question) (Decision, error) {
 		return nil
 	})
 	if err != nil {
-		return c.fallback(err), err
+		return Decision{}, err
+	}
+	if d.waiter != nil {
+		d.waiter.node, d.waiter.connection, keptWaiter = k.node, k.connection, d.waiter
 	}
 	switch {
+	case q.flags&flagResumed != 0 && d.FailedOpen && d.logIndex == 0:
+		return Decision{}, errFailedOpen
 	case d.FailedOpen && d.Local:
 		c.log.warn(passedLocally, errLocal)
 	case d.FailedOpen:
@@ -252,7 +280,7 @@ func (c *Client) decide(ctx context.Context, q question) (Decision, error) {
 
 // ask sends q, with retries, until read accepts a response. All attempts share one idempotency key.
 // A local fallback attempt omits the key unless an earlier attempt may have been charged.
-func (c *Client) ask(k *call, q *question, late func(frame, *handle), read func(frame, *handle) error) error {
+func (c *Client) ask(k *call, q *question, late func(frame, *handle, *connection), read func(frame, *handle) error) error {
 	h := c.handle.Load()
 	if h != nil && c.down.Load() != nil {
 		if _, err := q.frame(h); err != nil {
@@ -292,10 +320,10 @@ func (c *Client) ask(k *call, q *question, late func(frame, *handle), read func(
 			request.flags |= flagMayForgetID
 		}
 		id.mayForget = false
-		asked := h
+		asked, connection := h, k.connection
 		answer, err := k.exchangeAskingLeader(request, func(answer frame) {
 			if late != nil {
-				late(answer, asked)
+				late(answer, asked, connection)
 			}
 		})
 		if err == nil {

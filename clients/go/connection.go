@@ -19,7 +19,7 @@ import (
 const (
 	// inFlightMax is the maximum number of requests that have been written and await a response.
 	// Further requests are queued, and are removed from the queue if their call times out or is
-	// cancelled.
+	// cancelled. WAIT requests do not count.
 	inFlightMax = 256
 	// tokenDelayMax is how long a server may delay its response to a handshake with a token.
 	tokenDelayMax = 2 * time.Second
@@ -47,6 +47,7 @@ type connection struct {
 	mu       sync.Mutex
 	queue    list.List
 	inFlight map[uint64]*exchange
+	waits    int // WAIT requests in inFlight
 	heardAt  time.Time
 	err      error // why the connection stopped accepting requests
 	failedAt time.Time
@@ -93,7 +94,7 @@ func (c *connection) open(server string, config *Config, secrets *credentials) (
 	}
 	_ = socket.SetDeadline(deadline) // If this fails, the write below also fails.
 	hello := helloFrame("tollkeeper-go", token)
-	hello.flags |= flagSubjects | flagMayReorder
+	hello.flags |= flagSubjects | flagMayReorder | flagPermitWaits
 	if _, err := socket.Write(hello.appendTo(nil, 1)); err != nil {
 		return nil, err
 	}
@@ -141,6 +142,9 @@ func (c *connection) read(from io.Reader) error {
 		c.mu.Lock()
 		if e := c.inFlight[callID]; e != nil {
 			delete(c.inFlight, callID)
+			if e.request.op == opWait {
+				c.waits--
+			}
 			c.heardAt, e.answer = time.Now(), answer
 			close(e.done)
 		}
@@ -166,8 +170,14 @@ func (c *connection) write(to io.Writer) {
 		}
 		buffer = buffer[:0]
 		c.mu.Lock()
-		for c.queue.Len() > 0 && len(c.inFlight) < c.greeting.inFlight {
-			e := c.queue.Remove(c.queue.Front()).(*exchange)
+		for c.queue.Len() > 0 {
+			e := c.queue.Front().Value.(*exchange)
+			if e.request.op == opWait {
+				c.waits++
+			} else if len(c.inFlight)-c.waits >= c.greeting.inFlight {
+				break
+			}
+			c.queue.Remove(e.queued)
 			callID++
 			e.queued, c.inFlight[callID] = nil, e
 			buffer = e.request.appendTo(buffer, callID)
@@ -189,7 +199,8 @@ func (c *connection) wakeWriter() {
 	}
 }
 
-// send queues a request. The server receives requests in the order that they were queued.
+// send queues a request. The server receives requests in the order that they were queued, except
+// that a WAIT skips the queue, so that a backlog cannot make its waiter lapse.
 func (c *connection) send(request frame) *exchange {
 	e := &exchange{request: request, done: make(chan struct{})}
 	c.mu.Lock()
@@ -198,7 +209,11 @@ func (c *connection) send(request frame) *exchange {
 		close(e.done)
 		return e
 	}
-	e.queued = c.queue.PushBack(e)
+	if request.op == opWait {
+		e.queued = c.queue.PushFront(e)
+	} else {
+		e.queued = c.queue.PushBack(e)
+	}
 	c.wakeWriter()
 	return e
 }

@@ -65,6 +65,14 @@ func readAhead(r *http.Request) *http.Request {
 	return &buffered
 }
 
+// startReadAhead runs readAhead in the background, so that a slow upload cannot stop a waiting
+// check from renewing its place in the queue.
+func startReadAhead(r *http.Request) <-chan *http.Request {
+	buffered := make(chan *http.Request, 1)
+	go func() { buffered <- readAhead(r) }()
+	return buffered
+}
+
 // failedReader replays an error from readAhead to the application.
 type failedReader struct{ err error }
 

@@ -64,7 +64,8 @@ func (p *preference) backOff() {
 // On NOT_LEADER, it starts leader discovery and resends the request without the flag.
 func (k *call) exchangeAskingLeader(request frame, late func(frame)) (frame, error) {
 	c := k.client
-	if !k.asksLeader(request.op) {
+	// A resumed check is no probe, because NOT_LEADER would cost the check its turn.
+	if request.flags&flagResumed != 0 || !k.asksLeader(request.op) {
 		return k.exchange(request, late)
 	}
 	answer, err := k.exchange(frame{request.op, request.flags | flagNoForward, request.body}, late)

@@ -23,7 +23,7 @@ type localSpell struct {
 // reserves lastWithin for a final attempt on that node.
 func (k *call) plan(deadline time.Time, lastWithin time.Duration) (node int, within time.Duration) {
 	c := k.client
-	within = min(c.config.Timeout/time.Duration(min(len(c.nodes), 3)), time.Until(deadline))
+	within = min(c.attemptTimeout(), time.Until(deadline))
 	k.local = nil
 	if resort := c.lastResort(); resort >= 0 && !k.evenIfDown && !k.exactOnly {
 		beforeLast := time.Until(k.before(deadline)) - lastWithin
@@ -37,6 +37,10 @@ func (k *call) plan(deadline time.Time, lastWithin time.Duration) (node int, wit
 		within = min(within, max(beforeLast, lastWithin/4))
 	}
 	return int(c.current.Load()), within
+}
+
+func (c *Client) attemptTimeout() time.Duration {
+	return c.config.Timeout / time.Duration(min(len(c.nodes), 3))
 }
 
 // before returns the earlier of at and the deadline of the call's context.

@@ -21,7 +21,7 @@ var errLeaseEnded = errors.New("its lease has ended")
 
 // Middleware returns a handler that rate limits requests to next. Denied requests get the response
 // defined by the policy, and allowed requests get the policy's headers. The middleware also waits
-// for delays, renews and releases permits, and reports response statuses.
+// for delays and permits, renews and releases permits, and reports response statuses.
 func (c *Client) Middleware(next http.Handler) http.Handler {
 	if c.isOff {
 		c.log.log().Warn("tollkeeper: TOLLKEEPER_OFF is set, so every request passes without a check", "api", c.config.API)
@@ -51,6 +51,11 @@ func (c *Client) Middleware(next http.Handler) http.Handler {
 		q := question{op: opCheck, flags: flagNumbers | uint16(c.takePlace()), attributes: attributes, request: r, Estimate: Estimate{Costs: costs}}
 		q.hidesLimit = c.mayHideLimit(attributes, r)
 		d, err := c.decide(context.Background(), q)
+		var readingAhead <-chan *http.Request
+		if d.waiter != nil {
+			readingAhead = startReadAhead(r)
+			d, err = c.awaitPermit(r.Context(), q, d)
+		}
 		if err == nil {
 			asked.decision = &d
 		}
@@ -58,12 +63,19 @@ func (c *Client) Middleware(next http.Handler) http.Handler {
 		if d.Delay == 0 {
 			c.freePlace()
 		}
+		if d.Permit != nil {
+			defer c.hold(r.Context(), d)()
+		}
+		if readingAhead != nil {
+			// With a delay, awaitTurn notices the done context, and also calls freePlace.
+			if r = <-readingAhead; r.Context().Err() != nil && d.Delay == 0 {
+				http.Error(w, http.StatusText(http.StatusServiceUnavailable), http.StatusServiceUnavailable)
+				return
+			}
+		}
 		if !d.Allowed {
 			c.deny(w, r, d, err == nil)
 			return
-		}
-		if d.Permit != nil {
-			defer c.hold(r.Context(), d)()
 		}
 		if d.Delay > 0 {
 			buffered := c.awaitTurn(r, d.Delay)

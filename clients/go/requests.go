@@ -29,6 +29,7 @@ const (
 	opProlong = 0x0026
 	opCancel  = 0x0027
 	opSession = 0x0028
+	opWait    = 0x0029
 	opAnswer  = 0x8000
 	opGoAway  = 0x8003
 	opError   = 0xFFFF
@@ -41,6 +42,7 @@ const (
 	flagChargedAt   = 0x0100
 	flagTrailer     = 0x0200
 	flagOnly        = 0x0400
+	flagResumed     = 0x0800
 	flagMayForgetID = 0x1000
 	flagCanWait     = 0x2000
 	flagLongValues  = 0x4000
@@ -48,6 +50,8 @@ const (
 	flagRetries     = 0x8000
 	flagSubjects    = 0x4000
 	flagMayReorder  = 0x2000
+	flagPermitWaits = 0x1000
+	flagWaiting     = 0x2000
 	flagSubject     = 0x4000
 	flagUnmatched   = 0x0100
 	flagFailedOpen  = 0x0200
@@ -104,7 +108,7 @@ func prepareFrame(name string) frame {
 }
 
 // question is a CHECK, PEEK, REPORT, RESERVE, SET, ADJUST or USAGE request. The flags determine
-// whether deadline, session and sequence are encoded.
+// whether deadline, session, sequence and ticket are encoded.
 type question struct {
 	op, flags uint16
 	Estimate
@@ -115,6 +119,7 @@ type question struct {
 	adjustment        Adjustment
 	deadline          time.Duration
 	session, sequence uint64
+	ticket            uint64
 }
 
 // needsSession reports whether the request modifies counters and has no caller-supplied idempotency
@@ -173,7 +178,14 @@ func (q *question) frame(h *handle) (frame, error) {
 	if q.flags&flagTrailer != 0 {
 		w.trailer(q.adjustment.ChargedAt, q.adjustment.RequestID)
 	}
+	if q.flags&flagResumed != 0 {
+		w.b = le.AppendUint64(w.b, q.ticket)
+	}
 	return frame{q.op, flags, w.b}, w.err
+}
+
+func waitFrame(ticket uint64, timeout time.Duration) frame {
+	return frame{op: opWait, body: le.AppendUint64(le.AppendUint64(nil, ticket), uint64(timeout))}
 }
 
 func renewFrame(permit [16]byte) frame {

@@ -76,7 +76,7 @@ func TestRequestVectors(t *testing.T) {
 	image := Attributes{"method": "POST", "path": "/v1/images", "team": "t1", "unread": "x"}
 	full := Attributes{"method": "POST", "path": "/v1/images", "team": "t1", "request_id": "req_1"}
 	ask := func(h *handle, op, flags uint16, attributes Attributes, e Estimate, sequence uint64) frame {
-		q := question{op, flags, e, attributes, nil, false, "", Adjustment{}, 50 * time.Millisecond, 1582633024, sequence}
+		q := question{op, flags, e, attributes, nil, false, "", Adjustment{}, 50 * time.Millisecond, 1582633024, sequence, 0}
 		return must(q.frame(h))
 	}
 	followUp := func(op uint16, e Estimate) frame {
