@@ -18,6 +18,7 @@ from .credentials import File
 from .gate import DELAYED_MAX, Check, Fields, Gate, HeldPermit, Servers, Tls, Verdict, WhenUnavailable, too_large
 from .incoming import HTTPRequest
 from .requests import Amounts, Attributes
+from .waits import Waiter
 
 # Read-ahead pauses once this many bytes are buffered for the application.
 READ_AHEAD_BYTES_MAX = 262_144
@@ -131,15 +132,24 @@ class ASGIMiddleware:
         client = self._client()
         permit: HeldPermit | None = None
         inbox: _Inbox | None = None
+
+        def on_wait(waiter: Waiter[Verdict]) -> None:
+            nonlocal inbox
+            inbox = _Inbox(scope, receive, waiter.stop)
+            request.receive = inbox.receive
+
         can_wait = self._gate.places.take(DELAYED_MAX)
         try:
             try:
-                verdict = await self._gate.admit(client, check, can_wait=can_wait)
+                verdict = await self._gate.admit(client, check, can_wait=can_wait, on_wait=on_wait)
                 permit = HeldPermit(client, verdict.permit) if verdict.permit else None
-                if permit or verdict.due_at:
-                    inbox = _Inbox(scope, receive, permit.release if permit else lambda: None)
+                if inbox or permit or verdict.due_at:
+                    is_late = inbox or verdict.due_at
+                    inbox = inbox or _Inbox(scope, receive, lambda: None)
                     receive = inbox.receive
-                    if verdict.due_at and not await inbox.stays_until(verdict.due_at):
+                    if permit:
+                        inbox.on_leave = permit.release
+                    if is_late and not await inbox.stays_until(verdict.due_at or 0):
                         return
             finally:
                 if can_wait:
@@ -226,7 +236,7 @@ class _Inbox:
     """A read-ahead buffer for ASGI messages. Reading ahead is the only way to detect a disconnect."""
 
     def __init__(self, scope: Message, receive: Receive, on_leave: Callable[[], None]) -> None:
-        self._receive, self._on_leave = receive, on_leave
+        self._receive, self.on_leave = receive, on_leave
         self._messages: deque[Message] = deque()
         self._bytes = 0
         self._last: Message | Exception | None = None
@@ -273,7 +283,7 @@ class _Inbox:
                 message = await self._receive()
                 if message["type"] in ("http.disconnect", "websocket.disconnect"):
                     self._last = message
-                    return self._on_leave()
+                    return self.on_leave()
                 self._messages.append(message)
                 self._bytes += size_of(message)
                 self._arrived.set()

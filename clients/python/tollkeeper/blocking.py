@@ -24,11 +24,11 @@ T = TypeVar("T")
 
 
 def _blocking(
-    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], *, cancels: bool = False
 ) -> Callable[Concatenate[Client | Reservation, P], T]:
     @functools.wraps(method)
     def call(self: Client | Reservation, /, *arguments: P.args, **options: P.kwargs) -> T:
-        return self._run(method(self._inner, *arguments, **options))
+        return self._run(method(self._inner, *arguments, **options), cancels=cancels)
 
     return call
 
@@ -67,7 +67,7 @@ class Client:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    check = _blocking(AsyncClient.check)
+    check = _blocking(AsyncClient.check, cancels=True)
     peek = _blocking(AsyncClient.peek)
     usage = _blocking(AsyncClient.usage)
     check_inline = _blocking(AsyncClient.check_inline)
@@ -85,17 +85,17 @@ class Client:
         return Reservation(self, self._run(reserved))
 
     def close(self) -> None:
-        """Waits for the requests of other threads, and closes the connection."""
+        """Waits for the requests of other threads, and closes the connection. Waiting checks are denied."""
         with self._lock():
             self._thread.stop()
         self._thread.close()
 
-    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+    def _run(self, work: Coroutine[Any, Any, T], *, cancels: bool = False) -> T:
         if self._thread._is_inherited():
             with self._lock():
                 if self._thread._is_inherited() and self._thread._is_open:
                     self._start_thread()
-        return self._thread.run(work)
+        return self._thread.run(work, cancels=cancels)
 
     def _start_thread(self) -> None:
         self._thread = LoopThread(self._inner)
@@ -119,8 +119,15 @@ class LoopThread:
         forks.watch(self)
         self._thread.start()
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
-        return self.submit(work).result()
+    def run(self, work: Coroutine[Any, Any, T], *, cancels: bool = False) -> T:
+        """With `cancels`, the work ends if the calling thread is interrupted, as by a signal or a gevent timeout."""
+        running = self.submit(work)
+        try:
+            return running.result()
+        except BaseException:
+            if cancels and not self._is_inherited():
+                running.cancel()
+            raise
 
     def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
         async def tracked() -> T:

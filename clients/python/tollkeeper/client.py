@@ -21,6 +21,7 @@ from .answers import (
     LOCAL_POSITION,
     NUMBERS,
     RENDERED,
+    WAITING,
     Answer,
     BadAnswer,
     Code,
@@ -46,6 +47,7 @@ from .requests import (
     MAY_FORGET_ID,
     NO_FORWARD,
     RESERVE,
+    RESUMED,
     Amounts,
     Attributes,
     Inline,
@@ -54,6 +56,7 @@ from .requests import (
 )
 from .settlements import Settlement, Settlements
 from .switches import server_for_tests
+from .waits import Queued, Waiter
 
 WAITING_MAX = 10_000
 # One connection takes requests. The others only wait for late answers.
@@ -81,6 +84,7 @@ NODE_BUSY = {Code.DEADLINE_EXCEEDED, Code.OVERLOADED, Code.TABLE_FULL}
 # With these, a node says that the log does not decide for it.
 CANNOT_DECIDE = {Code.NO_QUORUM, Code.OVERLOADED, Code.UNKNOWN_OUTCOME}
 
+_HELLO_FLAGS = requests.RETRIES | requests.SUBJECTS | requests.MAY_REORDER | requests.PERMIT_WAITS
 _TAKES_LEASE = (CHECK, CHECK_INLINE, RESERVE)
 _DECISIONS = (CHECK, requests.PEEK, RESERVE)
 # After a move to the leader, other requests must not overtake these.
@@ -213,6 +217,8 @@ class AsyncClient:
         self._down: Exception | None = None  # Why requests fail at once.
         self._drain: asyncio.Task[Exception | None] | None = None  # The move that requests wait for.
         self._waiting = 0
+        self._waiters: set[Waiter[Any]] = set()  # The checks that wait for permits.
+        self._is_closing = False
         self._in_flight = asyncio.Semaphore(IN_FLIGHT_MAX)
         self._tasks: set[asyncio.Task[Any]] = set()
         self._chores: dict[str, asyncio.Task[Exception | None]] = {}
@@ -227,7 +233,13 @@ class AsyncClient:
         """Waits for settlements for at most the timeout, logs those that are left, and closes the connection."""
         if self._loop is asyncio.get_running_loop() and self._process == forks.current_process():
             ends_at = time.monotonic() + self._timeout
-            await asyncio.gather(*self._tasks, return_exceptions=True)
+            for waiter in self._waiters:
+                waiter.stop()
+            self._is_closing = True
+            try:
+                await asyncio.gather(*self._tasks, return_exceptions=True)
+            finally:
+                self._is_closing = False
             await self._settlements.close(ends_at)
             self._down = None
             self._outage.end()
@@ -243,6 +255,7 @@ class AsyncClient:
         """Charges all limits that apply, or none. `requests` costs 1 by default, other meters 0.
 
         With `can_wait`, the request may be allowed for later. Wait for the answer's `delay` then.
+        The call itself then waits for a permit of a concurrency limit with `delay`, beyond the timeout.
         """
         flags = DETAILS | (CAN_WAIT if can_wait else 0)
         return await self._ask(api, lambda handle: requests.check(handle, attributes, costs, flags))
@@ -364,6 +377,12 @@ class AsyncClient:
         """Performs a request of the application, and logs if it gets no decision."""
         try:
             result = await self._perform(api, request)
+        except Queued as queued:
+            assert api
+            waiter = Waiter(self, api, request, queued)
+            result = await waiter.decide()
+            if not waiter.has_decision:
+                return result
         except Unavailable as error:
             error.allowed = api in self._handles and self._handles[api].allows_when_unavailable
             advice = "may pass" if error.allowed else "must not pass"
@@ -376,7 +395,10 @@ class AsyncClient:
         return result
 
     async def _perform(self, api: str | None, request: Callable[[Any], Request[T]], *, patient: bool = False) -> T:
-        """Sends a request. With an API, `request` gets its handle, which is prepared if it is new or stale."""
+        """Sends a request. With an API, `request` gets its handle, which is prepared if it is new or stale.
+
+        A check with CAN_WAIT may raise `Queued`, and must then go on in a `Waiter`.
+        """
         self._use_running_loop()
         if self._down and not patient:
             raise self._why_down()
@@ -445,9 +467,8 @@ class AsyncClient:
                     untrusted = Untrusted(error)
                 if connection and tries.is_last:
                     self._outage.forget(connection.address)
-                # A single server that answers other requests is only slow, and there is no better one.
-                if connection and (self._nodes > 1 or connection.heard_at < now or isinstance(error, BadAnswer)):
-                    connection.retire()
+                if connection:
+                    self._retire_unless_slow(connection, now, error)
             except Refused as refused:
                 problem = str(refused)
                 if refused.code in (Code.UNKNOWN_SESSION, Code.STALE_SEQUENCE):
@@ -487,15 +508,20 @@ class AsyncClient:
             is_silent = self._answered_at < tries.ends_at - self._timeout and not self._outage.last_resort()
             if is_silent and now < tries.ends_at + STALL:
                 self._go_down(ConnectionError(problem))
-        if failed_open:
+        if failed_open and not request.flags & RESUMED:
             return failed_open[0]
         raise Unavailable(f"no server decided the request: {problem}")
+
+    def _retire_unless_slow(self, connection: Connection, sent_at: float, error: OSError) -> None:
+        # A single server that answers other requests is only slow, and there is no better one.
+        if self._nodes > 1 or connection.heard_at < sent_at or isinstance(error, BadAnswer):
+            connection.retire()
 
     def _plan(self, request: Request[T], tries: _Tries, now: float) -> float:
         """Chooses whether the next try is the last, which gets a quarter of the timeout. Returns when it must end."""
         node = self._outage.last_resort()
         tries.is_last = False
-        if not node or tries.is_patient:
+        if not node or tries.is_patient or request.flags & RESUMED:
             return tries.ends_at
         last_at = tries.ends_at - self._timeout / 4
         if now >= last_at:
@@ -525,8 +551,9 @@ class AsyncClient:
             elif request.op == CHECK:
                 hints = MAY_FORGET_ID
         handle = self._handles.get(api or "")
-        late = functools.partial(self._handle_late, tries, handle) if request.op in _TAKES_LEASE else None
-        asks_leader = not tries.is_last and self._preference.take_turn(request.op, connection.address, now)
+        late = functools.partial(self._handle_late, tries, handle, connection) if request.op in _TAKES_LEASE else None
+        is_resumed = request.flags & RESUMED
+        asks_leader = not (tries.is_last or is_resumed) and self._preference.take_turn(request.op, connection.address, now)
         sent = connection.send(request, tries.id, left, hints | NO_FORWARD if asks_leader else hints, now + left, late)
         before, tries.may_be_performed, tries.is_spent = tries.may_be_performed, True, tries.is_last
         try:
@@ -555,6 +582,9 @@ class AsyncClient:
             self._outage.note_refusal(connection)
             connection.retire()
             raise _FailedOpen(result)
+        elif late and is_resumed and _flags(frame) & FAILED_OPEN and not any(frame[_LOG_INDEX]):
+            late(frame)
+            raise Unavailable("no server decided the request: the server failed open")
         if request.op in _TAKES_LEASE:
             self._preference.note(frame)
         if request.op != requests.PREPARE:
@@ -562,6 +592,8 @@ class AsyncClient:
         # A new policy can keep the handle valid, and still change what to do without a decision.
         if api and handle and late and int.from_bytes(frame[_POLICY_VERSION], "little") != handle.policy_version:
             self._refresh(api)
+        if request.flags & CAN_WAIT and _flags(frame) & WAITING and request.op == CHECK:
+            raise Queued(connection, frame, result)
         return result
 
     def _has_node_failed(self, refused: Refused) -> bool:
@@ -569,10 +601,12 @@ class AsyncClient:
         is_busy = refused.code == Code.OVERLOADED and self._nodes > 1
         return refused.code in NODE_FAILED or is_busy or (self._fail_fast and is_rare)
 
-    def _handle_late(self, tries: _Tries, handle: Handle | None, frame: bytes) -> None:
+    def _handle_late(self, tries: _Tries, handle: Handle | None, connection: Connection, frame: bytes) -> None:
         _, op, flags, _ = requests.HEADER.unpack_from(frame)
         if op ^ requests.ANSWER not in _TAKES_LEASE:
             return
+        if flags & WAITING:
+            return Queued(connection, frame).leave()
         answer = Answer.read(Reader(frame[requests.HEADER.size :], flags), handle)
         if tries.has_ended:
             self._give_back(answer, tries)
@@ -664,7 +698,7 @@ class AsyncClient:
         self._reload_credentials()
         tls, token = self._credentials.tls, self._credentials.token
         patience = self._try_timeout + (TOKEN_DELAY if token and self._down else 0)
-        opening = Connection.open(address, tls, token, requests.RETRIES | requests.SUBJECTS | requests.MAY_REORDER)
+        opening = Connection.open(address, tls, token, _HELLO_FLAGS)
         try:
             connection = await asyncio.wait_for(opening, patience)
         except (OSError, Error, asyncio.TimeoutError):
@@ -820,9 +854,13 @@ async def _finish(chore: asyncio.Task[Exception | None], ends_at: float) -> None
         raise error.with_traceback(None)
 
 
+def _flags(frame: bytes) -> int:
+    return frame[6] | frame[7] << 8
+
+
 def _has_no_quorum(frame: bytes) -> bool:
     is_counted = any(frame[_LOG_INDEX]) or int.from_bytes(frame[_POSITION], "little") == LOCAL_POSITION
-    return bool(requests.HEADER.unpack_from(frame)[2] & FAILED_OPEN) and not is_counted
+    return bool(_flags(frame) & FAILED_OPEN) and not is_counted
 
 
 def _drop_id(tries: _Tries) -> None:

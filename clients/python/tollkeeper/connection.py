@@ -15,11 +15,11 @@ from typing import Any, TypeGuard, TypeVar, cast
 from . import credentials, forks
 from .addresses import Address
 from .answers import BadAnswer, Reader, Refused
-from .requests import ANSWER, ERROR, GOAWAY, HEADER, HELLO, Request, RequestId, hello
+from .requests import ANSWER, ERROR, GOAWAY, HEADER, HELLO, WAIT, Request, RequestId, hello
 
 ANSWER_BYTES_MAX = 262_144
 LOCAL_ANSWERS = 0x01  # A bit of the server's features.
-# Requests without an answer, including those whose callers have given up.
+# Requests without an answer, including those whose callers have given up. A WAIT counts only once it has ended.
 UNANSWERED_MAX = 1024
 # A retired connection waits this many seconds for late answers.
 LINGER = 30.0
@@ -101,7 +101,9 @@ class Connection(asyncio.Protocol):
     ) -> asyncio.Future[bytes]:
         """Returns the answer's frame, or `TimeoutError` at `ends_at`. A frame that nobody awaits goes to `late`."""
         if len(self._waiting) >= UNANSWERED_MAX:
-            self.retire()
+            held = sum(not answer.done() for answer in self.in_flight((WAIT,)))
+            if len(self._waiting) - held >= UNANSWERED_MAX:
+                self.retire()
         if not self.takes_requests:
             raise ConnectionError("the connection is closed")
         call_id = next(self._call_ids)
@@ -113,6 +115,13 @@ class Connection(asyncio.Protocol):
         if ends_at < self._alarm_at:
             self._set_alarm(ends_at)
         return answer
+
+    def send_and_forget(self, request: Request[Any]) -> None:
+        """Sends a request even if the connection is retired, and ignores the answer."""
+        if not self.is_closed and not self._loop.is_closed() and self._process == forks.current_process():
+            self._unsent.append(request.frame(next(self._call_ids)))
+            if len(self._unsent) == 1:
+                self._loop.call_soon(self._write)
 
     def in_flight(self, ops: tuple[int, ...]) -> list[asyncio.Future[bytes]]:
         """The answers that have not come yet to requests with these ops."""

@@ -39,6 +39,7 @@ from .incoming import HTTPRequest, add_parts, dots_as_text, is_from_untrusted_pr
 from .log import PERIOD, UNDECIDED, Log
 from .requests import CAN_WAIT, Amounts, Attributes, Request
 from .switches import OFF, is_off, server_for_tests
+from .waits import Queued, Waiter
 
 NAME_BYTES_MAX, TOKEN_BYTES_MAX = 64, credentials.TOKEN_BYTES_MAX
 # During an outage, the client of a new event loop probes the servers for this many seconds.
@@ -54,6 +55,7 @@ Fields = list[tuple[bytes, bytes]]
 Servers = str | Sequence[str]
 Tls = ssl.SSLContext | str | os.PathLike[str] | None
 WhenUnavailable = Literal["allow", "deny"]
+OnWait = Callable[["Waiter[Verdict]"], object] | None
 
 _CALLER_IS_WRONG = (Code.BAD_ATTRIBUTE, Code.BAD_COST, Code.TOO_LARGE)
 # The key under which a request's checks are stored in the ASGI scope or WSGI environ.
@@ -286,14 +288,14 @@ class Gate:
                 self._log.once("twice", f"a request to `{self.api}` meets the middleware twice, and {then}")
         return earlier
 
-    async def admit(self, client: AsyncClient, check: Check, *, can_wait: bool) -> Verdict:
+    async def admit(self, client: AsyncClient, check: Check, *, can_wait: bool, on_wait: OnWait = None) -> Verdict:
         """Decide a check created by `begin`, and store the verdict for `answer_of`."""
         assert check.request
         if self._down and not client._down and not client._connection:
             await self._pass_on_outage(client, self._down)
         scope, readings = check.request.scope, check.request._readings
         check.verdict = await self.check(
-            client, scope, check.attributes, check.costs, can_wait=can_wait, readings=readings
+            client, scope, check.attributes, check.costs, can_wait=can_wait, readings=readings, on_wait=on_wait
         )
         is_down = client._down and not isinstance(client._down, Refused)
         self._down, self._glances_since = (client._down, self._glances_since) if is_down else (None, 0.0)
@@ -325,11 +327,13 @@ class Gate:
         *,
         can_wait: bool,
         readings: paths.Readings = None,
+        on_wait: OnWait = None,
     ) -> Verdict:
         """Send a CHECK and return the verdict. Errors are converted to verdicts too.
 
         The request parts that the policy reads are copied from `scope` into `attributes`, so that a later report
-        includes the same parts.
+        includes the same parts. If the check begins to wait for a permit, `on_wait` gets the waiter, and should stop it
+        when the caller disconnects.
         """
         flags = NUMBERS | RENDERED | (CAN_WAIT if can_wait else 0)
         if readings:
@@ -349,6 +353,13 @@ class Gate:
 
         try:
             verdict = await client._perform(self.api, request)
+        except Queued as queued:
+            waiter = Waiter(client, self.api, request, queued)
+            if on_wait:
+                on_wait(waiter)
+            verdict = await waiter.decide()
+            if not waiter.has_decision:
+                return verdict
         except Unavailable as error:
             return self._without_decision(error, request)
         except (Refused, ValueError, TypeError) as error:
@@ -460,7 +471,7 @@ class HeldPermit:
 
 
 def abandoned() -> Verdict:
-    """Return the 503 response for a caller that disconnected during a delay.
+    """Return the 503 response for a caller that disconnected during a delay or a wait for a permit.
 
     A response is needed because the caller may have only half-closed the connection, and may still be reading.
     """

@@ -13,6 +13,7 @@ from .answers import NO_LIMIT, SECOND, Answer, BadAnswer, Handle, Reader, Receip
 HELLO, PING, GOAWAY, PREPARE = 0x01, 0x02, 0x03, 0x04
 CHECK, CHECK_INLINE, PEEK, SET, ADJUST, REPORT, USAGE = 0x10, 0x11, 0x12, 0x14, 0x16, 0x1A, 0x1B
 RELEASE, RENEW, SETTLE, RESERVE, PROLONG, CANCEL, SESSION = 0x20, 0x21, 0x22, 0x25, 0x26, 0x27, 0x28
+WAIT = 0x29
 ANSWER, ERROR = 0x8000, 0xFFFF
 DEADLINE, REQUEST_ID, CHARGED_AT, MAY_FORGET_ID, CAN_WAIT = 0x0004, 0x0008, 0x0100, 0x1000, 0x2000
 ONLY = 0x0400
@@ -20,6 +21,7 @@ LAST_TRY = RETRIES = 0x8000
 SUBJECTS = 0x4000
 MAY_REORDER = 0x2000
 NO_FORWARD = 0x0080
+RESUMED, PERMIT_WAITS = 0x0800, 0x1000
 
 HEADER = struct.Struct("<IHHQ")
 _LENGTH, _REQUEST_ID, _SUBJECT = map(struct.Struct, ("<H", "<QQ", "<IIQ"))
@@ -173,6 +175,11 @@ def release(permit: bytes) -> Request[bool]:
 
 def renew(permit: bytes, lease: float | None) -> Request[bool]:
     return Request(RENEW, _was_held, permit + _pack("Q", _nanos(lease)))
+
+
+def wait(ticket: bytes, timeout: float) -> Request[bool]:
+    """The answer says whether to send the check again. With a `timeout` of 0, the check leaves the queue."""
+    return Request(WAIT, lambda reader: reader.number("B") != 0, ticket + _pack("Q", _nanos(timeout)))
 
 
 def reserve(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
 import logging
@@ -34,6 +35,7 @@ from .gate import (
 from .greenlets import system_poll
 from .incoming import HTTPRequest, wsgi_bytes
 from .requests import Amounts, Attributes
+from .waits import Waiter
 
 Environ = dict[str, Any]
 Write = Callable[[bytes], object]
@@ -75,8 +77,8 @@ class WSGIMiddleware:
             tls: An `ssl.SSLContext`, or a directory created by `tollkeeper cert client`.
             when_unavailable: Whether to fail open ("allow") or fail closed ("deny") until the policy is known.
             log: The logger for warnings. Defaults to the `tollkeeper` logger.
-            max_delayed: The maximum number of delayed requests per process. Each one occupies a thread.
-                Defaults to 64, or to 0 if the web server is not multithreaded.
+            max_delayed: The maximum number of requests per process that are delayed or wait for a permit. Each one
+                occupies a thread. Defaults to 64, or to 0 if the web server is not multithreaded.
             token_file: A file that contains the token. Cannot be combined with `token`.
             on_denied: A callback that receives a denied request and its `Answer`, and returns a response,
                 or None to send the policy's response.
@@ -144,14 +146,20 @@ class WSGIMiddleware:
                 request.scope["wsgi.input"] = body.source
 
     def _admit(self, request: HTTPRequest, given: Attributes | None, costs: Amounts | None) -> Passage:
-        """Check the request, and block for any delay that the decision imposes."""
+        """Check the request, and block while it waits for a permit or for a delay that the decision imposes."""
         environ, check = request.scope, self._gate.begin(request, given, costs)
         if check.is_repeated:
             return Passage(check, Verdict(True, []))
-        thread = self._thread()
+        thread, has_waited = self._thread(), False
+
+        def on_wait(waiter: Waiter[Verdict]) -> None:
+            nonlocal has_waited
+            has_waited = True
+            if has_left := _watcher(environ):
+                _stop_on_disconnect(waiter, has_left)
 
         async def decide() -> tuple[Verdict, HeldPermit | None]:
-            verdict = await self._gate.admit(thread.client, check, can_wait=can_wait)
+            verdict = await self._gate.admit(thread.client, check, can_wait=can_wait, on_wait=on_wait)
             return verdict, HeldPermit(thread.client, verdict.permit, _watcher(environ)) if verdict.permit else None
 
         async def report(status: int) -> None:
@@ -165,8 +173,8 @@ class WSGIMiddleware:
         can_wait = self._gate.places.take(usual_max if self._max_delayed is None else self._max_delayed)
         permit, has_turn = None, False
         try:
-            verdict, permit = thread.run(decide())
-            has_turn = not verdict.due_at or _stays_until(verdict.due_at, _watcher(environ))
+            verdict, permit = thread.run(decide(), cancels=True)
+            has_turn = not (has_waited or verdict.due_at) or _stays_until(verdict.due_at or 0, _watcher(environ))
         finally:
             if can_wait:
                 self._gate.places.free()
@@ -300,6 +308,15 @@ def _stays_until(due_at: float, has_left: Callable[[], bool] | None) -> bool:
             return True
         time.sleep(min(left, WATCH_PAUSE))
     return False
+
+
+def _stop_on_disconnect(waiter: Waiter[Verdict], has_left: Callable[[], bool]) -> None:
+    if waiter.has_ended:
+        return
+    if has_left():
+        waiter.stop()
+    else:
+        asyncio.get_running_loop().call_later(WATCH_PAUSE, _stop_on_disconnect, waiter, has_left)
 
 
 def _watcher(environ: Mapping[str, Any]) -> Callable[[], bool] | None:

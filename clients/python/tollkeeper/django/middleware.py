@@ -24,6 +24,7 @@ from .. import forks
 from ..gate import DELAYED_MAX, Check, HeldPermit, Verdict
 from ..routes.django import _denial, _described, _follow
 from ..switches import is_off, server_for_tests
+from ..waits import Waiter
 from ..wsgi import Passage, WSGIMiddleware
 
 __all__ = ["Middleware"]
@@ -106,8 +107,9 @@ class _AsyncPassage(Passage):
         super().__init__(check, Verdict(True, []))
         self._thread = core._thread()
         self._max_delayed = DELAYED_MAX if core._max_delayed is None else core._max_delayed
-        # These two fields are accessed only from the client's thread.
+        # These three fields are accessed only from the client's thread.
         self._permit: HeldPermit | None = None
+        self._waiter: Waiter[Verdict] | None = None
         self._has_ended = False
 
     async def admit(self) -> None:
@@ -141,15 +143,22 @@ class _AsyncPassage(Passage):
             await asyncio.shield(asyncio.wrap_future(self._start_report(status)))
 
     async def _decide(self, check: Check, can_wait: bool) -> Verdict:
-        verdict = await check.gate.admit(self._thread.client, check, can_wait=can_wait)
+        verdict = await check.gate.admit(self._thread.client, check, can_wait=can_wait, on_wait=self._on_wait)
         if verdict.permit:
             self._permit = HeldPermit(self._thread.client, verdict.permit)
             if self._has_ended:
                 self._permit.release()
         return verdict
 
+    def _on_wait(self, waiter: Waiter[Verdict]) -> None:
+        self._waiter = waiter
+        if self._has_ended:
+            waiter.stop()
+
     def _release(self) -> None:
         self._has_ended = True
+        if self._waiter:
+            self._waiter.stop()
         if self._permit:
             self._permit.release()
 
