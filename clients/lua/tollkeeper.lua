@@ -22,6 +22,11 @@
 -- The optional third argument of `client:check` and `client:report` is the cost: a number for the `requests` meter, or
 -- a table of units by meter, such as { tokens = 120 }. Meters that the policy does not define are ignored.
 --
+-- Waiting: in nginx and HAProxy, `check` waits if a limit has a `delay`, and returns when the request may start or is
+-- denied. The wait does not count against `timeout`. A check that waits for a permit keeps its connection, and never
+-- fails open: without a decision it is denied, and `answer.failed` holds the reason. nginx ends the wait of a caller
+-- who disconnects only with `lua_check_client_abort on`. Other Lua hosts cannot wait, and get an immediate denial.
+--
 -- Errors: `check` always returns an answer. If no node is reachable, the client fails open or closed according to the
 -- policy's `when_unavailable`, and `answer.failed` holds the reason. A request that lacks an attribute required by a
 -- limit is denied, and `answer.failed` names the attribute. The client learns `when_unavailable` from the API's handle,
@@ -90,6 +95,8 @@ local SESSION, REQUEST_ID, MAY_FORGET_ID, UNKNOWN_SESSION = 0x0028, 0x0008, 0x10
 local NO_FORWARD, NOT_LEADER = 0x0080, 0x0207
 local ANSWER, RENDERED, DEADLINE, LONG_VALUES = 0x8000, 0x0002, 0x0004, 0x4000
 local LAST_TRY, RETRIES = 0x8000, 0x8000
+local WAIT, PERMIT_WAITS, CAN_WAIT, RESUMED, WAITING = 0x0029, 0x1000, 0x2000, 0x0800, 0x2000
+local UNSUPPORTED_FLAG, RETRY_AFTER, TICKET_BYTES = 0x0104, 1, 8
 local UNKNOWN_HANDLE, STALE_HANDLE, BAD_ATTRIBUTE, TABLE_FULL = 0x010A, 0x010B, 0x010C, 0x0203
 local TOO_LARGE, UNKNOWN_OUTCOME = 0x0105, 0x0110
 -- DEADLINE_EXCEEDED, OVERLOADED, SHUTTING_DOWN and NO_QUORUM: nothing was charged, so a retry on another node is safe.
@@ -120,6 +127,12 @@ local EXACT_PART = 0.75
 -- Seconds to stop sending SESSION when the Raft log is too slow to open a session but quota shares still give
 -- decisions.
 local SESSION_PAUSE = 10
+-- Bounds a wait for a permit, and a delay. A limit's `delay` is at most 10 minutes.
+local WAIT_SECONDS_MAX = 660
+-- While this many checks wait, further checks are denied instead of delayed.
+local WAITERS_MAX = 10000
+-- Minimum seconds between two resumed attempts, so that a WAIT that ends at once causes no busy loop.
+local ATTEMPT_INTERVAL_MIN = 0.01
 
 -- Little-endian encoding and decoding.
 
@@ -216,12 +229,15 @@ end
 local function read_answer(handle, flags, r)
   local answer = new_table(0, ANSWER_FIELDS)
   answer.allowed, answer.headers = r:number(1) == 1, {}
-  r:skip(3)
+  local is_delayed = r:number(1) == RETRY_AFTER and answer.allowed
+  r:skip(2)
   local position = r:number(4)
   answer.from_memory, answer.is_local = position == MEMORY_POSITION, position == LOCAL_POSITION
   r:skip(8)
   answer.is_counted = r:number(4) + r:number(4) > 0 or answer.from_memory
-  r:skip(16)
+  r:skip(8)
+  local delay_at = r:skip(8)
+  if is_delayed then answer.delay = (u32_at(r.data, delay_at) + u32_at(r.data, delay_at + 4) * 4294967296) / 1e9 end
   answer.report = answer.allowed and handle.counts_reports
   answer.unmatched, answer.failed_open = has(flags, UNMATCHED), has(flags, FAILED_OPEN)
   if has(flags, RENDERED) then
@@ -306,6 +322,8 @@ function tollkeeper.new(options)
     fail_open = options.fail_open ~= false,
     fail_on_setup_error = options.fail_on_setup_error,
     prefer_leader = options.prefer_leader ~= false and #(options.nodes or {}) > 1 and (ngx or core) ~= nil,
+    waiters = setmetatable({}, { __mode = "k" }),
+    waiter_count = 0,
     log_answers = 0,
     ask_at = 0,
     ask_pause = ASK_PAUSE_MIN,
@@ -408,7 +426,7 @@ function Client:connect(node)
     if self.token_file then self:renew() end
     local hello = "TOLL" .. u16(1) .. u16(1) .. name("tollkeeper-lua/1")
       .. u8(self.token == "" and 0 or 1) .. u16(#self.token) .. self.token
-    local op, body, is_refused = self:call(socket, HELLO, RETRIES, hello)
+    local op, body, is_refused = self:call(socket, HELLO, RETRIES + PERMIT_WAITS, hello)
     if op ~= HELLO + ANSWER then
       socket:close()
       if op then return nil, read_error(body) end
@@ -578,6 +596,14 @@ local function take_id(client, session, call)
   return true
 end
 
+-- Ends the use of the call's idempotency key, so that a further attempt gets a new one.
+---@param call table
+local function drop_id(call)
+  if not call.session then return end
+  call.session.unfinished[call.slot] = false
+  call.id, call.session = nil, nil
+end
+
 -- Assigns an idempotency key to the call, opening a session if necessary. The call gets no key if the server does not
 -- offer sessions to this client. On failure, returns the reason, and whether the node is up but cannot decide exactly.
 ---@param client table
@@ -706,7 +732,8 @@ local function note_source(client, answer)
   end
 end
 
--- Sends a check or report on a connection. Unless `is_early` is set, this is the request's last attempt. Returns:
+-- Sends a check or report on a connection. Unless `is_early` or `call.ticket` is set, this is the request's last
+-- attempt. After a provisional denial, `call.is_queued` is set. Returns:
 -- 1. the answer (`true` for a report), or nil on failure
 -- 2. the error message
 -- 3. whether the connection can be reused
@@ -733,10 +760,14 @@ function Client:ask(socket, request, api, values, cost, is_early, call)
     local may_repeat = is_early and (request == CHECK or id ~= nil)
     local deadline = request == CHECK and u64(floor(self.timeout * 1e6)) or ""
     local asked = body_of(handle, values, cost, deadline .. (id or ""))
-    local wanted = (request == CHECK and RENDERED + DEADLINE or 0) + (is_early and 0 or LAST_TRY)
+    local ticket = call.ticket
+    if ticket then asked = asked .. ticket end
+    local wanted = (request == CHECK and RENDERED + DEADLINE or 0) + (ticket and RESUMED or is_early and 0 or LAST_TRY)
+      + (call.can_wait and CAN_WAIT or 0)
       + (#asked > VALUE_BYTES_MAX and LONG_VALUES or 0)
       + (id and REQUEST_ID or 0) + (id and request == CHECK and not call.may_be_charged and MAY_FORGET_ID or 0)
-    local exchange = request == CHECK and is_early and take_turn(self) and call_asking_leader or self.call
+    local exchange = request == CHECK and is_early and not ticket and take_turn(self) and call_asking_leader
+      or self.call
     local op, body, flags = exchange(self, socket, request, wanted, asked)
     if not op then
       call.may_be_charged = true
@@ -746,6 +777,7 @@ function Client:ask(socket, request, api, values, cost, is_early, call)
       if request == REPORT then return true, nil, true end
       local answer = read_answer(handle, flags, reader(body))
       note_source(self, answer)
+      if call.can_wait and has(flags, WAITING) then call.ticket, call.is_queued = body:sub(-TICKET_BYTES), true end
       return answer, nil, true
     end
     local r = reader(body)
@@ -770,7 +802,9 @@ function Client:ask(socket, request, api, values, cost, is_early, call)
       return answer, nil, not closes
     else
       if SETUP_ERRORS[code] then call.has_setup_error = true end
-      return nil, message, not closes, TRY_ANOTHER[code], CANNOT_DECIDE[code]
+      -- A node of an older release does not know RESUMED.
+      local again = TRY_ANOTHER[code] or ticket and code == UNSUPPORTED_FLAG
+      return nil, message, not closes, again, CANNOT_DECIDE[code]
     end
     if closes then return nil, message, false, true end
   end
@@ -815,17 +849,22 @@ function Client:warm(api)
 end
 
 -- Makes one attempt on a node. Returns the same values as `ask`, except for whether the connection can be reused.
+-- The connection of a queued check stays in `call.socket`, for its WAITs and its next attempt.
 ---@param node table
 ---@return any answer, string? why, boolean? again, boolean? cannot_decide
 function Client:try(node, request, api, values, cost, is_early, call)
-  local socket, why, is_setup_error = self:connect(node)
+  local socket, why, is_setup_error = call and call.socket
+  if socket then call.socket = nil else socket, why, is_setup_error = self:connect(node) end
   if not socket then
     if is_setup_error and call then call.has_setup_error = true end
     return nil, why, true
   end
   local fine, answer, why, good, again, cannot_decide =
     pcall(self.ask, self, socket, request, api, values, cost, is_early, call)
-  if fine and good and socket.setkeepalive then
+  if call and call.is_queued then
+    call.socket, call.node = socket, node
+  elseif fine and good and socket.setkeepalive and (answer or not (call and call.ticket)) then
+    -- After a resumed attempt without an answer, closing the connection removes the check from the queue.
     socket:setkeepalive(self.idle, self.connections)
   else
     socket:close()
@@ -881,19 +920,134 @@ function Client:make_tries(call)
   return answer, why
 end
 
+-- Waiting (sections 6.7 and 6.10 of SPEC.md). If the host aborts a request, its connection closes or falls silent, and
+-- the server removes the check from its queue.
+
+-- Counts the waiters anew. An aborted request never subtracts itself, but the garbage collector removes its entry.
+---@param client table
+local function recount_waiters(client)
+  local count = 0
+  for _ in pairs(client.waiters) do count = count + 1 end
+  client.waiter_count = count
+end
+
+-- Returns whether a new check may wait.
+---@param client table
+---@return boolean
+local function has_room_to_wait(client)
+  if client.waiter_count >= WAITERS_MAX and client.recounted_at ~= os.time() then
+    client.recounted_at = os.time()
+    -- HAProxy can preempt the traversal, which may then fail.
+    pcall(recount_waiters, client)
+  end
+  return (ngx or core) ~= nil and client.waiter_count < WAITERS_MAX
+end
+
+-- Sleeps for at least `seconds`. Timers count whole milliseconds from a cached clock, so they can fire early.
+---@param seconds number
+local function sleep(seconds)
+  local due_at = seconds_now() + seconds
+  while seconds > 0 do
+    local ms = math.ceil(seconds * 1000) + 1
+    if ngx then ngx.sleep(ms / 1000) else core.msleep(ms) end
+    seconds = due_at - seconds_now()
+  end
+end
+
+-- Sends WAITs until the next attempt is due or `ends_at` has passed. Returns false if the connection fails.
+---@param client table
+---@param call table
+---@param ends_at number
+---@return boolean
+local function wait_until_ready(client, call, ends_at)
+  local asked = call.ticket .. u64(floor(client.timeout * 1e6))
+  repeat
+    local op, body = client:call(call.socket, WAIT, 0, asked)
+    if op ~= WAIT + ANSWER then return false end
+  until byte(body) ~= 0 or seconds_now() >= ends_at
+  return true
+end
+
+-- Makes a resumed attempt, first on the connection that holds the waiter if that still works. Never asks for local
+-- fallback, which does not count permits.
+---@param client table
+---@param call table
+---@return table? answer, string? why
+local function resume(client, call)
+  local nodes, node = client.nodes, call.node
+  call.is_queued, call.may_be_charged = false, false
+  if call.socket then
+    local answer, why, again = client:try(node, CHECK, call.api, call.values, call.cost, nodes and #nodes > 1, call)
+    if answer or not again then return answer, why end
+  end
+  if nodes and nodes[client.current] == node then client.current = client.current % #nodes + 1 end
+  return client:at_any_node(try_to_send, call)
+end
+
+-- Returns the decision of a queued check, or its latest provisional denial if there is none.
+---@param client table
+---@param call table
+---@param denial table
+---@return table answer
+local function wait_for_permit(client, call, denial)
+  local ends_at, next_attempt_at = seconds_now() + WAIT_SECONDS_MAX, 0
+  while true do
+    local is_connected = wait_until_ready(client, call, ends_at)
+    local is_overdue = seconds_now() >= ends_at
+    if is_overdue or not is_connected then
+      call.socket:close()
+      call.socket = nil
+    end
+    if is_overdue then
+      denial.failed = "the wait for a permit did not end"
+      return denial
+    end
+    sleep(next_attempt_at - seconds_now())
+    next_attempt_at = seconds_now() + ATTEMPT_INTERVAL_MIN
+    local answer, why = resume(client, call)
+    drop_id(call)
+    if not answer or answer.failed_open and not answer.is_counted then
+      if answer and answer.permit then client:release(answer.permit) end
+      denial.failed = why or "the server failed open"
+      return denial
+    end
+    if not call.is_queued then return answer end
+    denial = answer
+  end
+end
+
+-- Waits for a permit, a delay or both, and returns the final answer.
+---@param client table
+---@param call table
+---@param answer table
+---@param before_delay fun(client: table, answer: table)?
+---@return table answer
+local function wait(client, call, answer, before_delay)
+  client.waiters[call], client.waiter_count = true, client.waiter_count + 1
+  if call.is_queued then answer = wait_for_permit(client, call, answer) end
+  if answer.delay then
+    if before_delay then before_delay(client, answer) end
+    sleep(math.min(answer.delay, WAIT_SECONDS_MAX))
+  end
+  client.waiters[call], client.waiter_count = nil, client.waiter_count - 1
+  return answer
+end
+
 -- Sends a check or report, with failover. Returns the answer, or nil, an error message and whether a node rejected the
--- client's setup.
-function Client:send(request, api, values, cost)
-  local call = { client = self, request = request, api = api, values = values, cost = cost }
+-- client's setup. Only a check may set `can_wait`.
+function Client:send(request, api, values, cost, can_wait, before_delay)
+  local call = { client = self, request = request, api = api, values = values, cost = cost, can_wait = can_wait }
   local answer, why = self:make_tries(call)
-  if call.session then call.session.unfinished[call.slot] = false end
+  drop_id(call)
+  if can_wait and answer and (call.is_queued or answer.delay) then return wait(self, call, answer, before_delay) end
   return answer, why, call.has_setup_error
 end
 
 -- Decides whether a request is allowed and charges it. `values` maps attribute names to values, and `cost` is optional.
--- Always returns an answer; the top of this file lists the fields.
-function Client:check(api, values, cost)
-  local answer, why, has_setup_error = self:send(CHECK, api, values, cost)
+-- Always returns an answer; the top of this file lists the fields. The optional `before_delay(client, answer)` runs
+-- before a delay, during which the host may abort the request.
+function Client:check(api, values, cost, before_delay)
+  local answer, why, has_setup_error = self:send(CHECK, api, values, cost, has_room_to_wait(self), before_delay)
   if answer then return answer end
   if not (has_setup_error and self.fail_on_setup_error) then return self:unavailable(api, why) end
   -- The body reveals nothing about the setup.
@@ -1019,6 +1173,13 @@ local function send_denial(answer)
   return ngx.exit(status)
 end
 
+-- Lets `finish` release the permit if nginx aborts the request during its delay.
+---@param client table
+---@param answer table
+local function remember_permit(client, answer)
+  ngx.ctx.tollkeeper = { client = client, headers = {}, permit = answer.permit }
+end
+
 -- Checks the request unless it has been checked, and sends the response if it is denied. Ends the access handler.
 -- `attributes` maps each name to a value, or to a function that returns the value.
 ---@param client table
@@ -1029,7 +1190,7 @@ function tollkeeper.nginx.check(client, api, attributes)
   if request_state() then return ngx.exit(ngx.DECLINED) end
 
   local values = setmetatable({ [ATTRIBUTES_KEY] = attributes }, ON_DEMAND)
-  local answer = client:check(api, values)
+  local answer = client:check(api, values, nil, remember_permit)
   if answer.failed then ngx.log(ngx.ERR, "tollkeeper: ", answer.failed) end
   if not answer.allowed then return send_denial(answer) end
 
