@@ -365,7 +365,7 @@ def more_waiters_than_requests_in_flight_do_not_block_the_connection(stage: Stag
         assert_served(working.head(), 1)
         callers = []
         for user in users:
-            callers += [stack.enter_context(app.begin("GET /slot", user)) for _ in range(each)]
+            callers.extend(stack.enter_context(app.begin("GET /slot", user)) for _ in range(each))
             until(f"{len(callers)} WAITs are in flight", lambda: proxy.sent[WAIT] >= len(callers))
         working.leave()
         server.until_used(0, "slot", worker)
