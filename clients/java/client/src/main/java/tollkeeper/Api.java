@@ -71,11 +71,15 @@ final class Api {
     }
   }
 
-  /** Starts a CHECK or a PEEK. */
-  CompletableFuture<Decision> decide(
-      int op, Values values, Map<String, Long> costs, boolean canWait) {
-    int flags = DECISION_FLAGS | (canWait ? Protocol.CAN_WAIT : 0);
-    return DecisionCall.submit(cluster, this, op, Requests.check(op, flags, values, costs));
+  /** Starts a CHECK. The wait is null if the check can be neither delayed nor queued. */
+  CompletableFuture<Decision> check(Values values, Map<String, Long> costs, PermitWait wait) {
+    Requests.Encoder encoder = encoder(Protocol.CHECK, values, costs, wait != null);
+    return DecisionCall.submit(cluster, this, Protocol.CHECK, encoder, wait);
+  }
+
+  CompletableFuture<Decision> peek(Values values, Map<String, Long> costs, boolean canWait) {
+    Requests.Encoder encoder = encoder(Protocol.PEEK, values, costs, canWait);
+    return DecisionCall.submit(cluster, this, Protocol.PEEK, encoder);
   }
 
   CompletableFuture<Decision> reserve(Request request, ReserveOptions options) {
@@ -124,6 +128,11 @@ final class Api {
             return mayBeCharged() ? TollkeeperException.inDoubt(failure) : super.explain(failure);
           }
         });
+  }
+
+  private static Requests.Encoder encoder(
+      int op, Values values, Map<String, Long> costs, boolean canWait) {
+    return Requests.check(op, DECISION_FLAGS | (canWait ? Protocol.CAN_WAIT : 0), values, costs);
   }
 
   private <T> CompletableFuture<T> submit(

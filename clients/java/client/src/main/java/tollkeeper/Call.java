@@ -99,7 +99,7 @@ abstract class Call<T> {
       return;
     }
     long left = deadline - System.nanoTime();
-    long within = Math.min(cluster.timeoutNanos / Math.min(cluster.nodes.size(), 3), left);
+    long within = Math.min(cluster.attemptTimeoutNanos(), left);
     Node fallbackNode = mode == Mode.LOCAL_FALLBACK ? cluster.outages.fallbackNode() : null;
     fallback = null;
     if (fallbackNode != null) {

@@ -35,6 +35,7 @@ final class Cluster {
   final Settlements settlements = new Settlements(this);
   final Set<Connection> connections = new HashSet<>();
   final Set<Call<?>> calls = new HashSet<>();
+  final Set<PermitWait> permitWaits = new HashSet<>();
 
   /** The node that gets new calls. */
   Node current;
@@ -88,6 +89,10 @@ final class Cluster {
     return Futures.publish(call, executor, discard);
   }
 
+  long attemptTimeoutNanos() {
+    return timeoutNanos / Math.min(nodes.size(), 3);
+  }
+
   /** Makes the next node current, unless another call has already left this node. */
   void failOverFrom(Node node) {
     if (current == node) {
@@ -134,6 +139,7 @@ final class Cluster {
     settlements.close();
     List.copyOf(connections).forEach(connection -> connection.close(TollkeeperException.closed()));
     List.copyOf(calls).forEach(call -> call.fail(TollkeeperException.closed()));
+    List.copyOf(permitWaits).forEach(PermitWait::giveUp);
     warnings.flush();
     nodes.forEach(node -> node.connector.shutdown());
     loop.stop();

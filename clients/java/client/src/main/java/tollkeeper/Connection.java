@@ -65,6 +65,7 @@ final class Connection {
   private ByteBuffer incoming;
   private ByteBuffer outgoing = ByteBuffer.allocate(4096);
   private long lastCallId;
+  private int waitsInFlight;
   private boolean isFlushScheduled;
   private boolean isSuspended;
   private boolean isClosed;
@@ -134,10 +135,17 @@ final class Connection {
     signal.fire();
   }
 
-  /** Queues a request after the handshake. The server receives requests in this order. */
+  /**
+   * Queues a request after the handshake. The server receives requests in this order, except that a
+   * WAIT skips the queue, because a WAIT does not count toward the maximum of requests in flight.
+   */
   void send(Exchange exchange) {
     if (failure != null) {
       exchange.callback.accept(null, failure);
+    } else if (exchange.request.op() == Protocol.WAIT) {
+      waitsInFlight++;
+      write(exchange);
+      scheduleFlush();
     } else {
       queue.add(exchange);
       scheduleFlush();
@@ -267,7 +275,7 @@ final class Connection {
     }
     incoming = ByteBuffer.allocate(Protocol.RESPONSE_BYTES_MAX + TlsTransport.RECORD_BYTES_MAX);
     Frame hello = Requests.hello("tollkeeper-java", credentials.token());
-    append(hello.withFlags(Protocol.SUBJECTS | Protocol.MAY_REORDER));
+    append(hello.withFlags(Protocol.SUBJECTS | Protocol.MAY_REORDER | Protocol.PERMIT_WAITS));
     scheduleFlush();
   }
 
@@ -316,6 +324,9 @@ final class Connection {
       Exchange exchange = inFlight.remove(callId);
       if (exchange != null) {
         heardAt = System.nanoTime();
+        if (exchange.request.op() == Protocol.WAIT) {
+          waitsInFlight--;
+        }
         exchange.callback.accept(frame, null);
       }
       if (failure != null && inFlight.isEmpty()) {
@@ -337,11 +348,10 @@ final class Connection {
       return;
     }
     Iterator<Exchange> queued = queue.iterator();
-    while (queued.hasNext() && inFlight.size() < greeting.inFlightMax()) {
+    while (queued.hasNext() && inFlight.size() - waitsInFlight < greeting.inFlightMax()) {
       Exchange exchange = queued.next();
       queued.remove();
-      exchange.isWritten = true;
-      inFlight.put(append(exchange.request), exchange);
+      write(exchange);
     }
     try {
       boolean isFull = transport.write(outgoing);
@@ -349,6 +359,11 @@ final class Connection {
     } catch (IOException | RuntimeException e) {
       close(classify(e));
     }
+  }
+
+  private void write(Exchange exchange) {
+    exchange.isWritten = true;
+    inFlight.put(append(exchange.request), exchange);
   }
 
   /** Appends a frame to the outgoing bytes, and returns the frame's call id. */

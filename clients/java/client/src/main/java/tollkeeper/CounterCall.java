@@ -35,7 +35,7 @@ abstract class CounterCall<T> extends Call<T> {
   abstract T decode(Attempt attempt, Frame response, Handle handle);
 
   /** Handles a successful response that arrives after its attempt has ended. */
-  void onLateResponse(Frame response, Handle handle) {}
+  void onLateResponse(Attempt attempt, Frame response, Handle handle) {}
 
   /** Returns whether the request needs an idempotency key from a session. */
   boolean needsSession() {
@@ -118,7 +118,9 @@ abstract class CounterCall<T> extends Call<T> {
 
   private void encodeAndSend(Attempt attempt) {
     Frame request = encoder.encode(handle, envelope(attempt));
-    if (fallback == null && cluster.leaderSearch.startProbe(attempt.node, op)) {
+    // A resumed check is no probe, because NOT_LEADER would cost the check its turn.
+    boolean isResumed = (request.flags() & Protocol.RESUMED) != 0;
+    if (fallback == null && !isResumed && cluster.leaderSearch.startProbe(attempt.node, op)) {
       send(attempt, request.withFlags(Protocol.NO_FORWARD));
     } else {
       send(attempt, request);
@@ -147,7 +149,7 @@ abstract class CounterCall<T> extends Call<T> {
         attempt.exchange(
             request,
             response -> onResponse(attempt, request, response),
-            response -> onLateResponse(response, used));
+            response -> onLateResponse(attempt, response, used));
   }
 
   private void onResponse(Attempt attempt, Frame request, Frame response) {

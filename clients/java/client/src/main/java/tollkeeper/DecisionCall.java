@@ -7,21 +7,55 @@ import tollkeeper.DecisionListener.Outcome;
 
 /** A CHECK, CHECK_INLINE, PEEK or RESERVE. */
 final class DecisionCall extends CounterCall<Decision> {
+  /** The check's place in a queue, if the result is a provisional denial. Otherwise null. */
+  PermitWait.Place place;
+
+  /** The connection that delivered the result, or null. */
+  Connection decidedOn;
+
+  private final Requests.Encoder encoder;
+  private final boolean isResumed;
+
+  /** When the result arrived, if the result is a provisional denial. */
+  private long queuedAt;
+
   private DecisionCall(Cluster cluster, Api api, int op, Requests.Encoder encoder) {
     super(cluster, api, api == null ? Mode.EXACT_FAIL_FAST : Mode.LOCAL_FALLBACK, op, encoder);
+    this.encoder = encoder;
+    isResumed = false;
+  }
+
+  /** Creates a further attempt of a check that has waited for a permit. */
+  DecisionCall(DecisionCall first, long ticket) {
+    super(first.cluster, first.api, Mode.EXACT, first.op, Requests.resume(first.encoder, ticket));
+    encoder = first.encoder;
+    isResumed = true;
   }
 
   /** Starts a call from any thread. The API is null for an inline limit. */
   static CompletableFuture<Decision> submit(
       Cluster cluster, Api api, int op, Requests.Encoder encoder) {
+    return submit(cluster, api, op, encoder, null);
+  }
+
+  /** Starts a call that continues with the wait after a provisional denial, unless that is null. */
+  static CompletableFuture<Decision> submit(
+      Cluster cluster, Api api, int op, Requests.Encoder encoder, PermitWait wait) {
     DecisionCall call = new DecisionCall(cluster, api, op, encoder);
-    if (op == Protocol.PEEK || cluster.listener == null) {
-      return cluster.submit(call);
+    boolean isObserved = op != Protocol.PEEK && cluster.listener != null;
+    long startedAt = isObserved ? System.nanoTime() : 0;
+    CompletableFuture<Decision> decided =
+        wait == null
+            ? call.result
+            : call.result.thenCompose(
+                decision -> call.place == null ? call.result : wait.start(call, decision));
+    if (isObserved) {
+      decided =
+          decided.whenComplete(
+              (decision, failure) -> call.notify(outcome(decision, failure), startedAt));
     }
-    long startedAt = System.nanoTime();
-    return cluster
-        .submit(call)
-        .whenComplete((decision, failure) -> call.notify(outcome(decision, failure), startedAt));
+    cluster.submit(call);
+    return decided;
   }
 
   @Override
@@ -29,6 +63,7 @@ final class DecisionCall extends CounterCall<Decision> {
     return true;
   }
 
+  /** Returns null if a standalone server fails open for a resumed check, which is no decision. */
   @Override
   Decision decode(Attempt attempt, Frame response, Handle handle) {
     Decision decision = new Decision(cluster, Responses.verdict(response, handle));
@@ -38,6 +73,13 @@ final class DecisionCall extends CounterCall<Decision> {
     if (isUncounted && summary.logIndex() == 0 && fallback == null && isClusterNode) {
       // Another node may have a quorum.
       throw TollkeeperException.unavailable(ErrorCodes.FAILED_OPEN, "the server failed open");
+    }
+    decidedOn = attempt.connection;
+    if (summary.has(Protocol.WAITING)) {
+      place = new PermitWait.Place(attempt.node, attempt.connection, Responses.ticket(response));
+      queuedAt = System.nanoTime();
+    } else if (isResumed && decision.failedOpen() && summary.logIndex() == 0) {
+      return null;
     }
     cluster.leaderSearch.recordDecision(summary);
     if (summary.logIndex() != 0) {
@@ -58,20 +100,28 @@ final class DecisionCall extends CounterCall<Decision> {
   }
 
   @Override
-  void onLateResponse(Frame response, Handle handle) {
+  void onLateResponse(Attempt attempt, Frame response, Handle handle) {
     Decision late = new Decision(cluster, Responses.verdict(response, handle));
-    // Wait for the call to end, because a retry may return the same permit or reservation.
+    PermitWait.Place latePlace =
+        late.summary().has(Protocol.WAITING)
+            ? new PermitWait.Place(attempt.node, attempt.connection, Responses.ticket(response))
+            : null;
+    // Wait for the call to end, because a retry may return the same permit, reservation or place.
     result.whenComplete(
         (kept, failure) -> {
           if (kept == null || !Objects.equals(kept.leaseId(), late.leaseId())) {
             late.close();
+          }
+          if (latePlace != null && !latePlace.equals(place)) {
+            cluster.loop.execute(latePlace::leave);
           }
         });
   }
 
   private void notify(Outcome outcome, long startedAt) {
     try {
-      Duration elapsed = Duration.ofNanos(System.nanoTime() - startedAt);
+      long endedAt = place == null ? System.nanoTime() : queuedAt;
+      Duration elapsed = Duration.ofNanos(endedAt - startedAt);
       cluster.listener.onDecision(Api.nameOf(api), outcome, elapsed);
     } catch (RuntimeException e) {
       cluster.warnings.warn(Warnings.Topic.LISTENER_FAILED, e.toString());

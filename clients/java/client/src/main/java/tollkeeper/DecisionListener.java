@@ -26,7 +26,7 @@ public interface DecisionListener {
    *
    * @param api the API's name, or {@code inline} for a {@link Bucket}
    * @param outcome the outcome
-   * @param elapsed the duration of the call, including retries
+   * @param elapsed the duration of the call, including retries, but not a wait for a permit
    */
   void onDecision(String api, Outcome outcome, Duration elapsed);
 }

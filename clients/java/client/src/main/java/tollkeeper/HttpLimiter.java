@@ -7,6 +7,7 @@ import java.util.Locale;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionStage;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
@@ -39,8 +40,8 @@ public final class HttpLimiter {
       CompletableFuture<Admission> admission,
       Check earlier) {}
 
-  /** The inputs of a check besides its values and costs. */
-  private record Options(boolean canWait, boolean isBehindProxy, Login login) {}
+  /** The inputs of a check besides its values and costs. The wait may be null. */
+  private record Options(PermitWait permitWait, boolean isBehindProxy, Login login) {}
 
   private final TollkeeperClient client;
   private final Cluster cluster;
@@ -55,7 +56,7 @@ public final class HttpLimiter {
 
   /**
    * Creates a limiter for a client that has an API. While {@code delayedMax} requests are being
-   * checked or delayed, an empty bucket denies further requests instead of delaying them.
+   * checked, delayed or queued for a permit, further requests are denied instead of waiting.
    */
   public HttpLimiter(TollkeeperClient client, int delayedMax) {
     if (delayedMax < 0) {
@@ -69,11 +70,13 @@ public final class HttpLimiter {
 
   /**
    * Checks a request. The attributes override {@code method}, {@code path} and {@code ip}. If no
-   * decision arrives, the admission fails open or closed, and the failure is logged.
+   * decision arrives, the admission fails open or closed, and the failure is logged. A check that
+   * has begun to wait for a permit is denied instead.
    */
   public Admission admit(
       IncomingRequest request, Map<String, String> attributes, Map<String, Long> costs) {
-    return cluster.await(start(request, attributes, costs), Admission::close);
+    PermitWait wait = new PermitWait(cluster);
+    return await(start(request, attributes, costs, wait), wait);
   }
 
   /**
@@ -81,18 +84,35 @@ public final class HttpLimiter {
    * that the API does not use is logged once, because the name may be misspelled.
    */
   public Admission admit(Request request) {
-    return cluster.await(start(request), Admission::close);
+    PermitWait wait = new PermitWait(cluster);
+    return await(start(request, wait), wait);
   }
 
   /** Does the same as {@link #admit(Request)}, without blocking. */
   public CompletableFuture<Admission> admitAsync(Request request) {
-    return cluster.publish(start(request), Admission::close);
+    PermitWait wait = new PermitWait(cluster);
+    return wait.publish(start(request, wait), Admission::close);
   }
 
   /** Does the same as {@link #admit(IncomingRequest, Map, Map)}, without blocking. */
   public CompletableFuture<Admission> admitAsync(
       IncomingRequest request, Map<String, String> attributes, Map<String, Long> costs) {
-    return cluster.publish(start(request, attributes, costs), Admission::close);
+    PermitWait wait = new PermitWait(cluster);
+    return wait.publish(start(request, attributes, costs, wait), Admission::close);
+  }
+
+  /**
+   * Does the same as {@link #admitAsync(IncomingRequest, Map, Map)}, but stops waiting for a permit
+   * when {@code ended} completes. Unlike a cancelled future, the result still has an admission.
+   */
+  public CompletableFuture<Admission> admitAsync(
+      IncomingRequest request,
+      Map<String, String> attributes,
+      Map<String, Long> costs,
+      CompletionStage<?> ended) {
+    PermitWait wait = new PermitWait(cluster);
+    ended.whenComplete((unused, failure) -> wait.cancel());
+    return wait.publish(start(request, attributes, costs, wait), Admission::close);
   }
 
   /** Reports an assumed status and logs the reason, unless a status has been reported. */
@@ -103,18 +123,27 @@ public final class HttpLimiter {
     }
   }
 
-  private CompletableFuture<Admission> start(Request request) {
+  private static Admission await(CompletableFuture<Admission> admission, PermitWait wait) {
+    return wait.await(
+        admission, Admission::close, denial -> Admission.decided(denial, null, () -> {}));
+  }
+
+  private CompletableFuture<Admission> start(Request request, PermitWait wait) {
     if (client.isOff()) {
       return CompletableFuture.completedFuture(Admission.unchecked());
     }
     Values values = new Values(request.attributes());
-    return check(values, request.costs(), new Options(request.canWait(), false, new Login()))
+    Options options = new Options(request.canWait() ? wait : null, false, new Login());
+    return check(values, request.costs(), options)
         .whenComplete((admission, failure) -> warnAboutUnusedNames(request));
   }
 
   /** Reads everything from the request on the caller's thread, and starts the check. */
   private CompletableFuture<Admission> start(
-      IncomingRequest request, Map<String, String> ownAttributes, Map<String, Long> ownCosts) {
+      IncomingRequest request,
+      Map<String, String> ownAttributes,
+      Map<String, Long> ownCosts,
+      PermitWait wait) {
     Map<String, String> attributes = attributes(request, ownAttributes);
     Map<String, Long> costs = Request.withoutNulls(ownCosts);
     if (client.isOff()) {
@@ -128,7 +157,8 @@ public final class HttpLimiter {
           .admission()
           .thenApply(first -> first.allowed() ? Admission.unchecked() : first);
     }
-    CompletableFuture<Admission> admission = decide(request, ownAttributes, attributes, costs);
+    CompletableFuture<Admission> admission =
+        decide(request, ownAttributes, attributes, costs, wait);
     request.setAttribute(
         CHECKS_ATTRIBUTE,
         new Check(client.settings.servers(), api.name, attributes, costs, admission, last));
@@ -139,10 +169,11 @@ public final class HttpLimiter {
       IncomingRequest request,
       Map<String, String> ownAttributes,
       Map<String, String> attributes,
-      Map<String, Long> costs) {
+      Map<String, Long> costs,
+      PermitWait wait) {
     Values values = new Values(attributes, parts(request), false);
     boolean isBehindProxy = ownAttributes.get("ip") == null && isBehindProxy(request, attributes);
-    Options options = new Options(true, isBehindProxy, Login.attachTo(request));
+    Options options = new Options(wait, isBehindProxy, Login.attachTo(request));
     String path = attributes.get("path");
     String asText = DotSegments.asText(path);
     if (asText.equals(path)) {
@@ -150,7 +181,7 @@ public final class HttpLimiter {
     }
     Values resolved =
         ownAttributes.get("path") == null ? values.with("path", request.resolvedPath()) : values;
-    return api.decide(Protocol.PEEK, values.with("path", asText), Map.of(), false)
+    return api.peek(values.with("path", asText), Map.of(), false)
         .handle((peek, failure) -> peek == null || !peek.summary().has(Protocol.UNMATCHED))
         .thenCompose(
             mayHideLimit ->
@@ -162,8 +193,8 @@ public final class HttpLimiter {
 
   private CompletableFuture<Admission> check(
       Values values, Map<String, Long> costs, Options options) {
-    boolean canWait = delayed.incrementAndGet() <= delayedMax && options.canWait();
-    return api.decide(Protocol.CHECK, values, costs, canWait)
+    PermitWait wait = delayed.incrementAndGet() <= delayedMax ? options.permitWait() : null;
+    return api.check(values, costs, wait)
         .handle(
             (decision, failure) -> {
               Handle handle = api.handle();

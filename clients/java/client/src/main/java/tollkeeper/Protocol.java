@@ -21,11 +21,13 @@ final class Protocol {
   static final int PROLONG = 0x0026;
   static final int CANCEL = 0x0027;
   static final int SESSION = 0x0028;
+  static final int WAIT = 0x0029;
   static final int RESPONSE = 0x8000;
   static final int GOAWAY = 0x8003;
   static final int ERROR = 0xFFFF;
 
   // Flags of HELLO.
+  static final int PERMIT_WAITS = 0x1000;
   static final int MAY_REORDER = 0x2000;
   static final int SUBJECTS = 0x4000;
   static final int RETRIES = 0x8000;
@@ -39,6 +41,7 @@ final class Protocol {
   static final int CHARGED_AT = 0x0100;
   static final int TRAILER = 0x0200;
   static final int ONLY = 0x0400;
+  static final int RESUMED = 0x0800;
   static final int MAY_FORGET_ID = 0x1000;
   static final int CAN_WAIT = 0x2000;
   static final int LONG_VALUES = 0x4000;
@@ -49,6 +52,7 @@ final class Protocol {
   static final int FAILED_OPEN = 0x0200;
   static final int PERMIT = 0x0800;
   static final int RESERVATION = 0x1000;
+  static final int WAITING = 0x2000;
   static final int SUBJECT = 0x4000;
 
   static final int NO_LIMIT = 0xFFFF;

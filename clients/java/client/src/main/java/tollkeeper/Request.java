@@ -14,7 +14,7 @@ import java.util.Objects;
  * @param costs the units per meter. An omitted meter costs 0, except {@code requests}, which costs
  *     1
  * @param canWait whether a limit may delay the request instead of denying it. The caller must then
- *     wait for {@link Decision#delay}
+ *     wait for {@link Decision#delay}. The check itself waits for a concurrency limit's permit
  */
 public record Request(Map<String, String> attributes, Map<String, Long> costs, boolean canWait) {
   /** Copies the maps, and omits entries whose value is null. */

@@ -64,6 +64,19 @@ final class Requests {
     };
   }
 
+  /** Encodes a further attempt of a CHECK that has waited for a permit. */
+  static Encoder resume(Encoder check, long ticket) {
+    return (handle, envelope) -> {
+      Frame plain = check.encode(handle, envelope);
+      FieldWriter out = new FieldWriter().raw(plain.body()).u64(ticket);
+      return out.frame(plain.op(), plain.flags() | Protocol.RESUMED);
+    };
+  }
+
+  static Frame waitForPermit(long ticket, long timeoutNanos) {
+    return new FieldWriter().u64(ticket).u64(timeoutNanos).frame(Protocol.WAIT, 0);
+  }
+
   static Encoder reserve(int flags, Request request, ReserveOptions options) {
     return (handle, envelope) -> {
       List<String> meters = options.atLeast().isEmpty() ? List.of() : handle.meters();

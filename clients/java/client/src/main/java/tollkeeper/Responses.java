@@ -158,6 +158,7 @@ final class Responses {
         summary.has(Protocol.RENDERED)
             ? reply(in, handle)
             : new Reply(summary.allowed() ? 200 : handle.deniedStatus(), List.of(), new byte[0]);
+    require(!summary.has(Protocol.WAITING) || !summary.allowed());
     Lease lease = null;
     if (summary.has(Protocol.PERMIT)) {
       require(!summary.has(Protocol.RESERVATION));
@@ -168,6 +169,17 @@ final class Responses {
     String account = summary.has(Protocol.SUBJECT) ? in.text() : "";
     String tier = summary.has(Protocol.SUBJECT) ? in.text() : "";
     return new Verdict(summary, limits, reply, lease, account, tier);
+  }
+
+  /** Returns the ticket at the end of a provisional denial. */
+  static long ticket(Frame frame) {
+    require(frame.body().length >= Long.BYTES);
+    return new FieldReader(frame).skip(frame.body().length - Long.BYTES).u64();
+  }
+
+  /** Returns whether the response to WAIT asks for the check's next attempt. */
+  static boolean isReady(Frame frame) {
+    return new FieldReader(frame).u8() != 0;
   }
 
   /** Returns the number of counters in the response to REPORT, SET or ADJUST. */

@@ -77,24 +77,38 @@ public final class TollkeeperClient implements AutoCloseable {
     return new TollkeeperClient(cluster, settings, apis, Api.requireValidName(name), false);
   }
 
-  /** Decides a request, and charges its costs if the request is allowed. */
+  /**
+   * Decides a request, and charges its costs if the request is allowed.
+   *
+   * <p>With {@link Request#canWait}, this method also waits while a concurrency limit with a delay
+   * has no free permit. That wait does not count against the timeout, and never fails open: if no
+   * decision arrives, or the thread is interrupted, the result is a denial.
+   */
   public Decision check(Request request) {
-    return cluster.await(decide(Protocol.CHECK, request), Decision::close);
+    if (!request.canWait()) {
+      return cluster.await(startCheck(request, null), Decision::close);
+    }
+    PermitWait wait = new PermitWait(cluster);
+    return wait.await(startCheck(request, wait), Decision::close, denial -> denial);
   }
 
-  /** Does the same as {@link #check}, without blocking. */
+  /** Does the same as {@link #check}, without blocking. Cancel the future to stop waiting. */
   public CompletableFuture<Decision> checkAsync(Request request) {
-    return cluster.publish(decide(Protocol.CHECK, request), Decision::close);
+    if (!request.canWait()) {
+      return cluster.publish(startCheck(request, null), Decision::close);
+    }
+    PermitWait wait = new PermitWait(cluster);
+    return wait.publish(startCheck(request, wait), Decision::close);
   }
 
   /** Returns the decision that a check would get, without charging. */
   public Decision peek(Request request) {
-    return cluster.await(decide(Protocol.PEEK, request));
+    return cluster.await(startPeek(request));
   }
 
   /** Does the same as {@link #peek}, without blocking. */
   public CompletableFuture<Decision> peekAsync(Request request) {
-    return cluster.publish(decide(Protocol.PEEK, request));
+    return cluster.publish(startPeek(request));
   }
 
   /** Decides a request whose costs are estimates. Finish with {@link Reservation#settle}. */
@@ -242,8 +256,12 @@ public final class TollkeeperClient implements AutoCloseable {
     return new Values(request.attributes());
   }
 
-  private CompletableFuture<Decision> decide(int op, Request request) {
-    return api().decide(op, values(request), request.costs(), request.canWait());
+  private CompletableFuture<Decision> startCheck(Request request, PermitWait wait) {
+    return api().check(values(request), request.costs(), wait);
+  }
+
+  private CompletableFuture<Decision> startPeek(Request request) {
+    return api().peek(values(request), request.costs(), request.canWait());
   }
 
   private CompletableFuture<Integer> startReport(Request request, int status) {

@@ -128,14 +128,18 @@ public final class TestServer implements AutoCloseable {
   }
 
   boolean isLeader() throws IOException, InterruptedException {
+    String status = fetch("/v1/cluster");
+    return Pattern.compile("^\\{[^{\\[]*\"state\": ?\"leader\"").matcher(status).find();
+  }
+
+  /** Returns the body of a GET request to the admin port. */
+  String fetch(String path) throws IOException, InterruptedException {
     HttpRequest request =
-        HttpRequest.newBuilder(URI.create("http://" + host + ":7441/v1/cluster"))
+        HttpRequest.newBuilder(URI.create("http://" + host + ":7441" + path))
             .version(HttpClient.Version.HTTP_1_1)
             .header("Authorization", "Bearer " + Files.readString(directory.resolve("token")))
             .build();
-    String status =
-        HttpClient.newHttpClient().send(request, HttpResponse.BodyHandlers.ofString()).body();
-    return Pattern.compile("^\\{[^{\\[]*\"state\": ?\"leader\"").matcher(status).find();
+    return HttpClient.newHttpClient().send(request, HttpResponse.BodyHandlers.ofString()).body();
   }
 
   /** Kills the server without a graceful shutdown. */

@@ -25,8 +25,8 @@ import tollkeeper.TollkeeperClient;
 
 /**
  * A servlet filter that enforces a Tollkeeper policy. The filter sends the policy's headers and
- * denials, waits for delays, renews and releases permits, and reports statuses. Handlers find the
- * decision in the request attribute {@link Decision#ATTRIBUTE}.
+ * denials, waits for delays and permits, renews and releases permits, and reports statuses.
+ * Handlers find the decision in the request attribute {@link Decision#ATTRIBUTE}.
  *
  * <p>Register the filter with async support. The filter does not close its client.
  */

@@ -70,7 +70,8 @@ public final class ReactiveLimiter {
         .map(
             inputs -> {
               var request = new ReactiveIncomingRequest(exchange);
-              var admitted = limiter.admitAsync(request, inputs.getT1(), inputs.getT2());
+              var admitted =
+                  limiter.admitAsync(request, inputs.getT1(), inputs.getT2(), tracker.ended());
               var result =
                   tracker
                       .add(limiter, admitted, onHandled)

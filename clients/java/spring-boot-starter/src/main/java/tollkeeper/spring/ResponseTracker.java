@@ -3,6 +3,7 @@ package tollkeeper.spring;
 import java.time.Duration;
 import java.util.OptionalInt;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionStage;
 import java.util.concurrent.TimeUnit;
 import java.util.function.Consumer;
 import java.util.function.Function;
@@ -86,6 +87,11 @@ public final class ResponseTracker {
    */
   public void translateSuccess(Supplier<OptionalInt> source) {
     successStatus = source;
+  }
+
+  /** Returns a stage that completes when the request ends, even by cancellation. */
+  CompletionStage<?> ended() {
+    return outcome;
   }
 
   /** Takes over a check. The returned future completes once the admission is tracked. */
