@@ -121,6 +121,8 @@ export interface Verdict {
   reservation: (Lease & { granted: number[] }) | undefined;
   account: string | undefined;
   tier: string | undefined;
+  /** Present if the denial is provisional, because the check waits for a permit. */
+  ticket: Uint8Array | undefined;
 }
 
 /** The result of extending, settling or canceling a reservation. */
@@ -205,6 +207,7 @@ export function session(body: Reader): Uint8Array {
 export function verdict(body: Reader, flags: number, handle: Handle): Verdict {
   const decision = body.u8();
   if (decision !== 1 && decision !== 2) throw new Error(`${decision} is not a decision`);
+  const ticket = decision === 2 && flags & Flag.waiting ? body.suffix(8) : undefined;
   const retryKind = body.u8();
   const bindingIndex = body.u16();
   const binding = handle.limits[bindingIndex]?.name;
@@ -237,7 +240,13 @@ export function verdict(body: Reader, flags: number, handle: Handle): Verdict {
         : undefined,
     account: (flags & Flag.subject && body.text()) || undefined,
     tier: (flags & Flag.subject && body.text()) || undefined,
+    ticket,
   };
+}
+
+/** Decodes a WAIT response and returns whether to send the check again now. */
+export function isReady(body: Reader): boolean {
+  return body.u8() !== 0;
 }
 
 /** Decodes a REPORT, SET or ADJUST response and returns the number of counters affected. */

@@ -15,6 +15,7 @@ import type { Settings } from "./settings";
 import { Settlements } from "./settlements";
 import { Slots } from "./slots";
 import { amount, type Amounts, bind, type Lookup } from "./values";
+import { type Caller, leaveQueue, PermitWaits, type Waiter } from "./waits";
 import { Flag, Op, type Reader, type Writer } from "./wire";
 
 const WAITING_MAX = 10_000;
@@ -50,6 +51,10 @@ export interface Question {
   /** Restricts a SET or ADJUST to one limit: `NAME`, or `NAME.WINDOW` to select a window. */
   limit?: string | undefined;
   adjustment?: Adjustment;
+  /** A check stops waiting for a permit when this caller leaves. */
+  caller?: Caller | undefined;
+  /** Present in each attempt of a check that has waited for a permit. */
+  waiter?: Waiter;
 }
 
 /** A request that changes a permit or reservation. Always safe to retry. */
@@ -96,6 +101,7 @@ export class Calls {
   readonly nodes: Nodes;
   readonly settlements: Settlements;
   private readonly preference: Preference;
+  private readonly permitWaits = new PermitWaits(this);
   /** All pending calls. */
   private readonly waiting = new Slots<Call>();
   /** The pending calls that are waiting to be sent, oldest first. */
@@ -183,10 +189,13 @@ export class Calls {
   }
 
   /**
-   * Shuts down gracefully. Waits up to one timeout for pending settlements, then rejects new calls
-   * and waits for each pending call to complete or time out.
+   * Shuts down gracefully. Denies the checks that wait for permits, and waits up to one timeout for
+   * pending settlements. Then rejects new calls, and waits for each pending call to complete or
+   * time out.
    */
   async close(): Promise<void> {
+    const waitsEnded = this.permitWaits.close();
+    if (!this.permitWaits.isEmpty) await waitsEnded;
     if (!this.settlements.isEmpty) await this.settlements.wait(this.settings.timeoutMs);
     this.isClosed = true;
     if (this.waiting.size > 0) await new Promise<void>((resolve) => this.onIdle.push(resolve));
@@ -275,6 +284,9 @@ export class Calls {
     const obstacle = request.op === Op.adjust ? obstacleToAdjusting(call, link) : undefined;
     if (obstacle) {
       this.fail(call, obstacle.kind, obstacle.message);
+    } else if (link.isLocal && hasWaited(request)) {
+      // Local fallback counts no permits, so it would admit the whole queue.
+      this.fail(call, "unavailable", "no node has a quorum");
     } else if (call.tries > TRIES_MAX) {
       this.fail(call, "unavailable", `no answer in ${TRIES_MAX} tries: ${this.nodes.trouble}`);
     } else if ("lookup" in request) {
@@ -298,7 +310,7 @@ export class Calls {
 
   /** Sends one attempt of a request that uses a handle. Throws if a value is invalid. */
   private ask(call: Call, link: Link, question: Question): void {
-    const { op, lookup, costs, reserve, limit, adjustment } = question;
+    const { op, lookup, costs, reserve, limit, adjustment, waiter } = question;
     let { flags } = question;
     const { handle, maxima } = this.nodes;
     if (!handle) throw new Error("a node is only taken after it has prepared the API");
@@ -331,18 +343,20 @@ export class Calls {
       session: call.session?.id ?? NO_SESSION,
       sequence: call.sequence,
     };
+    const ticket = waiter?.place.ticket;
     const write = (out: Writer): void => {
       if (reserve) requests.reserve(out, reserve.leaseMs, minimums ?? []);
       if (op === Op.set) requests.reset(out, values, stamp, limitIndex);
       else if (adjustment) requests.adjust(out, values, stamp, adjustment, limitIndex);
       else requests.check(out, values, stamp);
+      if (ticket) out.raw(ticket);
     };
     const receiver: Receiver = {
       answered: (body, found) => {
         if (!isDecision(question)) {
           this.succeed(call, op === Op.usage ? answers.usage(body) : answers.reported(body));
         } else {
-          this.handleVerdict(call, link, answers.verdict(body, found, handle));
+          this.handleVerdict(call, link, question, answers.verdict(body, found, handle));
         }
         // The request succeeded without a session, so the principal must have gained the permission
         // since the session was refused. Select a node again to get a session.
@@ -394,21 +408,33 @@ export class Calls {
     this.nodes.leave(link, reason);
   }
 
-  private handleVerdict(call: Call, link: Link, verdict: answers.Verdict): void {
+  private handleVerdict(
+    call: Call,
+    link: Link,
+    question: Question,
+    verdict: answers.Verdict,
+  ): void {
     this.preference.note(verdict);
     if (call.key === 0) {
       this.giveBack(call, link, verdict);
       return;
     }
-    const { failedOpen, isCounted, isLocal } = verdict;
+    const { failedOpen, isCounted, isLocal, ticket } = verdict;
     const isFinal = isCounted || isLocal || link.isLocal;
     const isUndecided = failedOpen && !isFinal && link.hello.node !== 0;
     // A later attempt may still be charged, so an earlier attempt completes the call only if the
     // earlier attempt was charged.
-    if (call.link && call.link !== link && (isUndecided || !verdict.allowed)) return;
+    if (call.link && call.link !== link && (isUndecided || !verdict.allowed)) {
+      if (ticket) leaveQueue(link.connection, ticket);
+      return;
+    }
     if (isUndecided) {
       link.node.refusedAt = performance.now();
       this.leave(call, link, "the node has no quorum");
+      return;
+    }
+    if (failedOpen && !isCounted && question.waiter) {
+      this.fail(call, "unavailable", "the server failed open");
       return;
     }
     if (link.isLocal && isCounted) this.nodes.regain(link);
@@ -419,7 +445,8 @@ export class Calls {
     if (failedOpen) this.log.warn("open", `${cause}, so a request passed`);
     else if (!isLocal) this.log.decided();
     call.kept = (verdict.permit ?? verdict.reservation)?.id;
-    this.succeed(call, verdict);
+    if (!ticket) this.succeed(call, verdict);
+    else this.succeed(call, this.permitWaits.enqueue(question, { denial: verdict, ticket, link }));
   }
 
   private handleFailure(call: Call, link: Link, failure: answers.Failure): void {
@@ -458,9 +485,11 @@ export class Calls {
 
   /**
    * Releases the permit or cancels the reservation in a late response, unless another attempt
-   * already returned the same one to the caller.
+   * already returned the same one to the caller. A late provisional denial gives up its place in
+   * the queue.
    */
-  private giveBack(call: Call, link: Link, { permit, reservation }: answers.Verdict): void {
+  private giveBack(call: Call, link: Link, { permit, reservation, ticket }: answers.Verdict): void {
+    if (ticket) leaveQueue(link.connection, ticket);
     const id = (permit ?? reservation)?.id;
     if (!id || (call.kept && Buffer.compare(call.kept, id) === 0)) return;
     const write = (out: Writer): void => {
@@ -493,7 +522,8 @@ export class Calls {
 
     const decides = isDecision(call.request);
     const { allowsWhenUnavailable } = this.nodes.handle ?? this.settings;
-    const allowed = decides && kind === "unavailable" && allowsWhenUnavailable;
+    const allowed =
+      decides && kind === "unavailable" && allowsWhenUnavailable && !hasWaited(call.request);
     if (decides && kind === "setup") this.log.warn("setup", refusal(reason));
     if (decides && kind === "unavailable") {
       const outcome = allowed ? "passed" : "denied";
@@ -555,7 +585,8 @@ export class Calls {
         this.fail(call, "unavailable", `no answer within ${timeoutMs} ms: ${cause}`);
         continue;
       }
-      if (now - call.startedAt >= timeoutMs * EXACT_PART) nodes.takeLocal(now);
+      if (now - call.startedAt >= timeoutMs * EXACT_PART && !hasWaited(call.request))
+        nodes.takeLocal(now);
       const { link } = call;
       if (!link || link.isLocal) continue;
       if (now - call.sentAt >= nodes.tryMs || link.connection.isClosed) {
@@ -568,6 +599,11 @@ export class Calls {
 
 function isDecision({ op }: Call["request"]): boolean {
   return op === Op.check || op === Op.peek || op === Op.reserve;
+}
+
+/** Returns whether `request` is a check that has waited for a permit, and so must not fail open. */
+function hasWaited(request: Call["request"]): boolean {
+  return "lookup" in request && request.waiter !== undefined;
 }
 
 /** Returns whether the caller supplied an idempotency key, in which case no session is needed. */

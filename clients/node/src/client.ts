@@ -20,6 +20,8 @@ export interface CheckOptions {
   /**
    * Lets a bucket limit with `delay` delay the request instead of denying it. The caller must then
    * wait for `Decision.delayMs` before starting the work. Applies only to `check` and `peek`.
+   *
+   * If a concurrency limit has a `delay`, `check` also waits for a permit before it resolves.
    */
   canWait?: boolean | undefined;
 }
@@ -117,6 +119,8 @@ export class Client {
    * Waits for pending calls and settlements, logs any settlements that remain, and closes the
    * connections. An idle client does not keep the process alive, but neither do settlement retries:
    * without `close`, pending settlements are logged and dropped when the process exits.
+   *
+   * Checks that wait for a permit are denied.
    */
   close(): Promise<void> {
     return this.calls.close();

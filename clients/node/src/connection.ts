@@ -12,9 +12,11 @@ import { HEADER_BYTES, Op, Reader, Writer } from "./wire";
 
 const ANSWER_BYTES_MAX = 262_144;
 const KEEP_ALIVE_MS = 30_000;
+/** More WAITs than this without a response mean that the server is faulty. */
+const WAITS_MAX = 30_000;
 const ROTATED = "the token has been rotated";
 
-/** Callbacks for one request. Exactly one is called, unless the connection closes first. */
+/** Callbacks for one request. At most one is called. */
 export interface Receiver {
   /**
    * Handles a successful response. Throwing marks the response as malformed and closes the
@@ -23,6 +25,8 @@ export interface Receiver {
   answered(body: Reader, flags: number): void;
   /** Handles an error response. */
   failed(failure: Failure): void;
+  /** Called if the connection closes before the response arrives. */
+  closed?(): void;
 }
 
 /** Callbacks for changes in the connection's state. */
@@ -31,7 +35,7 @@ export interface Events {
   stopping(reason: string): void;
   /** Returns whether the token has changed since the connection was opened. */
   hasStaleToken?(): boolean;
-  /** Called once when the connection closes. Pending requests get no callback of their own. */
+  /** Called once when the connection closes, before the callbacks of pending requests. */
   closed(reason: string, code?: number): void;
 }
 
@@ -43,6 +47,8 @@ export class Connection {
   private readonly socket: Socket;
   private readonly out = new Writer();
   private readonly pending = new Slots<{ op: number; receiver: Receiver }>();
+  /** The number of WAIT requests in `pending`. */
+  private waits = 0;
   private willFlush = false;
   /** The chunks of an incomplete frame, which needs `missingBytes` more bytes. */
   private parts: Buffer[] = [];
@@ -78,9 +84,9 @@ export class Connection {
     return this.socket.connecting;
   }
 
-  /** The number of requests awaiting a response. */
+  /** The number of requests awaiting a response, except WAITs, which servers do not count. */
   get inFlight(): number {
-    return this.pending.size;
+    return this.pending.size - this.waits;
   }
 
   /**
@@ -91,6 +97,7 @@ export class Connection {
     if (this.isClosed) return;
     write(this.out.begin(op, flags, this.pending.add({ op, receiver })));
     this.out.end();
+    if (op === Op.wait && ++this.waits > WAITS_MAX) this.close("no answer");
     if (this.willFlush) return;
     this.willFlush = true;
     setImmediate(this.flush);
@@ -109,6 +116,7 @@ export class Connection {
     this.isClosed = true;
     this.socket.destroy();
     this.events.closed(reason, code);
+    for (const { receiver } of this.pending.values()) receiver.closed?.();
   }
 
   private read(chunk: Buffer): void {
@@ -154,6 +162,7 @@ export class Connection {
       throw new Error("it belongs to no request");
     }
     this.pending.delete(callId);
+    if (request.op === Op.wait) this.waits -= 1;
     // When a token is replaced, its connections stay open but lose their permissions. Treat that
     // like a shutdown, so that the request is retried on a new connection.
     if (error?.code === Code.forbidden && (this.isStale ||= !!this.events.hasStaleToken?.())) {

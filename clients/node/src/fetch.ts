@@ -56,7 +56,7 @@ export function tollkeeper<R extends Request = Request>(options: Options<R>): Li
   );
   return (handler) =>
     async (request, ...more) => {
-      const outcome = await gate.admit(request, undefined);
+      const outcome = await gate.admit(request, undefined, request);
       if (!outcome.allowed) return (await ownDenial(request, outcome, onDenied)) ?? denial(outcome);
       let response: Response | undefined;
       try {

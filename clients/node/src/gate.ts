@@ -23,6 +23,7 @@ import {
 } from "./parts";
 import { type ClientOptions, demand } from "./settings";
 import { type Amounts, type Attributes, type Lookup, own } from "./values";
+import type { Caller } from "./waits";
 import { Flag, Op } from "./wire";
 
 /** The maximum number of requests that are delayed, or have told the server that they can wait. */
@@ -107,8 +108,15 @@ export class Gate<Request extends object> {
     return this.calls.log;
   }
 
-  /** Checks a request. Rejects only if one of the application's callbacks fails. */
-  async admit(request: Request, exchange: Exchange | Upgrade | undefined): Promise<Pass | Refusal> {
+  /**
+   * Checks a request, which waits for a permit only until `caller` leaves. Rejects only if one of
+   * the application's callbacks fails.
+   */
+  async admit(
+    request: Request,
+    exchange: Exchange | Upgrade | undefined,
+    caller: Caller | undefined = exchange,
+  ): Promise<Pass | Refusal> {
     if (this.isOff) return unchecked();
     // Read the address early: Node.js loses it on disconnect unless it has already been read.
     const socket = exchange?.request.socket;
@@ -154,7 +162,13 @@ export class Gate<Request extends object> {
     const flags = Flag.numbers | Flag.rendered | (this.delayed < DELAYED_MAX ? Flag.canWait : 0);
     this.delayed += 1;
     try {
-      verdict = asked.verdict = await this.calls.decide({ op: Op.check, flags, lookup, costs });
+      verdict = asked.verdict = await this.calls.decide({
+        op: Op.check,
+        flags,
+        lookup,
+        costs,
+        caller,
+      });
       if (exchange && typeof ip === "string") this.lookForProxy(exchange, ip);
       release = verdict.permit && this.hold(new Permit(this.calls, verdict.permit));
       if (verdict.delayMs > 0 && !(await this.delays.wait(verdict.delayMs, exchange))) {

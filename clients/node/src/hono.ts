@@ -44,7 +44,7 @@ export function tollkeeper<E extends Env = Env>(given: Options<E>): MiddlewareHa
   return async function tollkeeper(c, next) {
     const exchange = exchangeOf(c.env);
     const upgrade = exchange ? undefined : upgradeOf(bindingsOf(c.env).incoming);
-    const outcome = await gate.admit(c, exchange ?? upgrade);
+    const outcome = await gate.admit(c, exchange ?? upgrade, exchange ?? upgrade ?? c.req.raw);
     if (!outcome.allowed) {
       const own = await ownDenial(c, outcome, onDenied);
       if (own) return own;

@@ -257,10 +257,8 @@ export class Nodes {
     const answered = (body: Reader): void => {
       prepare((node.hello = answers.hello(body)));
     };
-    connection.send(Op.hello, Flag.retries | Flag.subjects | Flag.mayReorder, writeHello, {
-      answered,
-      failed,
-    });
+    const flags = Flag.retries | Flag.subjects | Flag.mayReorder | Flag.permitWaits;
+    connection.send(Op.hello, flags, writeHello, { answered, failed });
   }
 
   private openSession(

@@ -59,6 +59,11 @@ export function check(out: Writer, values: Values, stamp: Stamp): void {
   for (const value of values.attributes) out.bytes(value);
 }
 
+/** Encodes a WAIT request. With a timeout of 0, the check leaves the queue. */
+export function wait(out: Writer, ticket: Uint8Array, timeoutMs: number): void {
+  out.raw(ticket).milliseconds(timeoutMs);
+}
+
 /** Encodes a SET request that zeroes the limit at index `limit`, or all limits by default. */
 export function reset(out: Writer, values: Values, stamp: Stamp, limit = ALL_LIMITS): void {
   out.u32(values.handle.id).u32(values.presence).raw(values.handle.layout).u64(0).u16(limit);

@@ -24,6 +24,7 @@ export const Op = {
   prolong: 0x0026,
   cancel: 0x0027,
   session: 0x0028,
+  wait: 0x0029,
   answer: 0x8000,
   goaway: 0x8003,
   error: 0xffff,
@@ -39,6 +40,7 @@ export const Flag = {
   chargedAt: 0x0100,
   trailer: 0x0200,
   only: 0x0400,
+  resumed: 0x0800,
   mayForgetId: 0x1000,
   canWait: 0x2000,
   longValues: 0x4000,
@@ -46,10 +48,12 @@ export const Flag = {
   retries: 0x8000,
   subjects: 0x4000,
   mayReorder: 0x2000,
+  permitWaits: 0x1000,
   unmatched: 0x0100,
   failedOpen: 0x0200,
   permit: 0x0800,
   reservation: 0x1000,
+  waiting: 0x2000,
   subject: 0x4000,
 } as const;
 
@@ -58,7 +62,7 @@ export class Reader {
   constructor(
     private readonly buffer: Buffer,
     private at = 0,
-    private readonly end = buffer.length,
+    private end = buffer.length,
   ) {}
 
   /** Advances by `count` bytes and returns the previous offset. */
@@ -103,6 +107,13 @@ export class Reader {
   /** Reads `count` bytes as a copy, so that a retained id does not pin the whole receive buffer. */
   bytes(count: number): Buffer {
     return Buffer.from(this.buffer.subarray(this.skip(count), this.at));
+  }
+
+  /** Removes the last `count` bytes from the frame, and returns a copy of them. */
+  suffix(count: number): Buffer {
+    if (count > this.end - this.at) throw new Error("the answer is cut off");
+    this.end -= count;
+    return Buffer.from(this.buffer.subarray(this.end, this.end + count));
   }
 
   /** Reads a Latin-1 string with a 16-bit length prefix. Node.js expects Latin-1 header values. */

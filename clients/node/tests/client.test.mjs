@@ -110,7 +110,7 @@ test("a client that starts in an outage gets local answers until another node de
   assert.deepEqual([denied.allowed, denied.failedOpen, denied.isLocal], [false, false, true]);
   await client.report();
   const sent = [...first.seen.hello, ...first.seen.check, ...first.seen.report];
-  assert.deepEqual(sent.map(flagsOf), [0xe000, 0x8004, 0x8004, 0x8000]);
+  assert.deepEqual(sent.map(flagsOf), [0xf000, 0x8004, 0x8004, 0x8000]);
   assert.match(client.lines.join(), /^[^,]*a node gave a local answer, so a request passed$/);
 
   second.code = undefined;

@@ -1,0 +1,88 @@
+// Waiting for a permit, in the cases that the shared scenarios cannot produce.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { tollkeeper } from "tollkeeper/fetch";
+
+import { Flag } from "../dist/wire.js";
+import { answering, clientOf, error, mock, until, vector } from "./mock.mjs";
+
+const TICKET = Buffer.from("ffeeddccbbaa9988", "hex");
+const CAN_WAIT = { canWait: true };
+const silent = () => {};
+const isResumed = (check) => (check.readUInt16LE(6) & Flag.resumed) !== 0;
+const sequence = (check) => check.readBigUInt64LE(49);
+const leavesQueue = (wait) => wait.readBigUInt64LE(24) === 0n;
+
+function provisionalDenial() {
+  const frame = Buffer.concat([vector("answer_terse_deny"), TICKET]);
+  frame.writeUInt32LE(frame.length);
+  frame.writeUInt16LE(frame.readUInt16LE(6) | Flag.waiting, 6);
+  return frame;
+}
+
+function waitAnswer(ready) {
+  return Buffer.from([17, 0, 0, 0, 0x29, 0x80, ...Buffer.alloc(10), ready]);
+}
+
+/** Denies each first attempt provisionally, and passes the others to `resumed`. */
+const queueing = (resumed) => (check) => (isResumed(check) ? resumed() : provisionalDenial());
+
+test("a resumed check has the ticket and a new sequence", async (t) => {
+  const responses = [waitAnswer(0), waitAnswer(0), error(0x0204)];
+  const check = queueing(() => vector("answer_permit"));
+  const server = await mock(t, { check, wait: () => responses.shift() });
+  assert.ok((await clientOf(t, server).check({}, CAN_WAIT)).permit);
+  const [first, second] = server.seen.check;
+  assert.deepEqual([second.subarray(-8), sequence(second)], [TICKET, sequence(first) + 1n]);
+  assert.deepEqual(
+    server.seen.wait.map((wait) => wait.subarray(16, 24)),
+    [TICKET, TICKET, TICKET],
+  );
+});
+
+for (const ready of [0, 1]) {
+  test(`a server that answers ready = ${ready} at once causes no busy loop`, async (t) => {
+    const server = await mock(t, { check: provisionalDenial, wait: () => waitAnswer(ready) });
+    const client = clientOf(t, server);
+    const beganAt = performance.now();
+    const decision = client.check({}, CAN_WAIT);
+    await sleep(200);
+    await client.close();
+    assert.equal((await decision).allowed, false);
+    assert.ok(server.seen.wait.length <= 3 + (performance.now() - beganAt) / 5);
+  });
+}
+
+test("after a WAIT without a response, the check leaves that node", async (t) => {
+  const first = await mock(t, { check: provisionalDenial, wait: silent });
+  const second = await mock(t, { check: () => vector("answer_permit") });
+  const client = clientOf(t, [first, second], { timeoutMs: 3000 });
+  assert.ok((await client.check({}, CAN_WAIT)).permit);
+  assert.deepEqual(second.seen.check.map(isResumed), [true]);
+  await until(() => first.seen.wait.some(leavesQueue));
+});
+
+test("close denies a waiting check, and releases what its attempt wins", async (t) => {
+  const server = await mock(t, { check: queueing(silent), wait: () => waitAnswer(1) });
+  const client = clientOf(t, server);
+  const decision = client.check({}, CAN_WAIT);
+  await until(() => server.seen.check.length === 2);
+  const closed = client.close();
+  server.sockets[0].write(answering(server.seen.check[1], vector("answer_permit")));
+  await closed;
+  assert.deepEqual([(await decision).allowed, server.seen.release.length], [false, 1]);
+});
+
+test("an aborted Fetch request leaves the queue, and reaches no callback", async (t) => {
+  const server = await mock(t, { check: provisionalDenial, wait: silent });
+  const limit = tollkeeper({ client: clientOf(t, server), onDenied: assert.fail });
+  const caller = new AbortController();
+  const response = limit(assert.fail)(new Request("http://localhost/", { signal: caller.signal }));
+  await until(() => server.seen.wait.length === 1);
+  caller.abort();
+  assert.equal((await response).status, 429);
+  await until(() => server.seen.wait.some(leavesQueue));
+});
