@@ -53,7 +53,7 @@ const IMPORT_RULES: &[(&str, &str)] = &[
     (
         "crates/service",
         "service redis policy engine platform::clock platform::metrics::cells \
-         platform::metrics::export::MetricsPage",
+         platform::metrics::wait_histogram platform::metrics::export::MetricsPage",
     ),
     ("crates/node/src/config", "node::config policy engine"),
     // Commands print the HTTP frontend's answers, and inspect files without a server.
@@ -65,11 +65,13 @@ const IMPORT_RULES: &[(&str, &str)] = &[
     // The codec does not know the client.
     (
         "protocol/src",
-        "codec error framing header limits permit request reservation response status trailer usage",
+        "codec decimal error framing header limits permit request reservation response status trailer \
+         usage wait",
     ),
     (
         "protocol/src/client",
-        "client codec error framing header limits permit request reservation response status trailer usage",
+        "client codec error framing header limits permit request reservation response status trailer \
+         usage wait",
     ),
 ];
 
@@ -118,7 +120,7 @@ const WORDS: &[(&str, &str, &str, &str)] = &[
         "Instant SystemTime UNIX_EPOCH clock_gettime",
         SOURCE,
         // Commands and the client measure times for display. Raft has its own clock. A grid of
-        // timers needs an origin, and never exposes the time. The `date` header converts a time
+        // timers and a stopwatch need an origin, and never expose the time. The `date` header converts a time
         // that it is given.
         "crates/platform/src/clock/os.rs src/cli crates/load protocol/src/client crates/testkit \
          crates/redis-import/src/read.rs \

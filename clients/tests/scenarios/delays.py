@@ -4,7 +4,7 @@ import time
 
 from caller import equal, together, until
 from proxy import CHECK, Proxy
-from stage import FrozenServer, new_user, scenario
+from stage import WITH_LUA, FrozenServer, new_user, scenario
 
 STEP = 0.25
 POLICY = """schema = 1
@@ -21,7 +21,7 @@ always.X-Remaining = "{binding.remaining}"
 """
 
 
-@scenario()
+@scenario(languages=WITH_LUA)
 def requests_wait_for_their_turn_and_are_denied_beyond_the_delay(stage):
     # The server's clock stands still, so the delays are exactly 0, 1, 2 and 3 steps.
     app, user = stage.app(FrozenServer(stage, POLICY).start()), new_user()

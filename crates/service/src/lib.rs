@@ -114,13 +114,13 @@ pub use check::denial_shortcut::RecentDenials;
 pub use check::early_replies::UnconfirmedReplies;
 pub use check::error::CheckError;
 pub use check::idempotency::{BadChargeTime, REQUEST_ID_BYTES_MAX, RawIdempotencyKey};
-pub use check::permit_queue::{PermitQueue, PermitWaiter, Ticket};
+pub use check::permit_queue::{PermitQueue, PermitWaiter};
 pub use check::pipeline::RequestPipeline;
 pub use check::redis_requests::StoreRequest;
 pub use check::relay::run_wake_relay;
 pub use check::request::{
     Attempt, Intent, Item, ItemOutcome, ItemView, LogPosition, NextAttempt, PackedValues,
-    PartOutcome, RequestRate, Requests, ServiceView, WaitStage,
+    PartOutcome, RequestRate, Requests, ServiceView, Ticket, WaitStage,
 };
 pub use check::request_batch::{RequestBatch, SharedDecider};
 pub use cluster::{

@@ -31,6 +31,7 @@ mod concurrent;
 mod fixed;
 mod generation;
 mod level;
+mod numbers;
 pub mod quota;
 mod remaining;
 mod sliding;
@@ -43,8 +44,8 @@ pub use concurrent::Concurrent;
 pub use fixed::Fixed;
 pub(crate) use generation::Generation;
 pub use level::Level;
+pub use numbers::{NextUnit, Numbers};
 pub(crate) use remaining::FractionLeft;
-pub use remaining::{NextUnit, Numbers};
 pub use sliding::{PackedRing, Ring, SUB_WINDOWS, Sliding};
 
 use quota::Quota;

@@ -1,32 +1,11 @@
-//! The numbers that a response reports for a counter: the remaining units, and when more become
-//! available.
+//! Computes a counter's remaining units, and when more become available.
 
 use core::hint::cold_path;
 
 use crate::time::Nanos;
 
 use super::quota::Quota;
-use super::{Fill, MISMATCH, UNLIMITED};
-
-/// When a counter's remaining units next increase.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NextUnit {
-    /// All units are already available.
-    All,
-    /// After this time, provided that nothing is charged meanwhile.
-    After(Nanos),
-    /// Time alone frees no units.
-    Unknown,
-}
-
-/// All the numbers that a response reports for a counter.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Numbers {
-    pub limit: u64,
-    pub remaining: u64,
-    pub next_unit: NextUnit,
-    pub refilled_after: Option<Nanos>,
-}
+use super::{Fill, MISMATCH, NextUnit, Numbers, UNLIMITED};
 
 /// The fraction `remaining / limit`.
 #[derive(Clone, Copy)]

@@ -3,10 +3,10 @@
 //! All frontends share this code, so a policy produces the same response over every protocol. A
 //! frontend supplies a [`ReplyWriter`] that encodes the reply, or reads a [`RenderedReply`].
 
+use alloc::borrow::Cow;
 use core::fmt::{self, Write};
 use core::hint::cold_path;
 use core::ops::Range;
-use std::borrow::Cow;
 
 use tollkeeper_engine::charge::Effect;
 use tollkeeper_engine::decision::{Decision, Reading, Retry, Verdict, binding_index};

@@ -13,7 +13,7 @@ use tollkeeper_engine::time::{Nanos, Now, Timestamp};
 
 use crate::{Core, lock};
 
-use super::billing::ProvisionalTimes;
+use super::provisional_times::ProvisionalTimes;
 
 /// The memory for local fallback on a node that has no memory budget.
 const BYTES_MAX: u64 = 8 << 20;

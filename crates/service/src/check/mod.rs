@@ -52,6 +52,8 @@ mod local_fallback;
 
 mod local_state;
 
+mod provisional_times;
+
 mod unreconciled;
 
 mod reconciliation;

@@ -16,11 +16,12 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tollkeeper_engine::charge::{Charge, Effect};
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::time::{Nanos, Timestamp};
+use tollkeeper_platform::clock::ticks::Stopwatch;
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_policy::{Handle, Policy, Scratch};
 
@@ -128,7 +129,7 @@ impl RequestBatch {
             return self.wait_out_delay(&service, slot).await;
         };
 
-        let began_at = Instant::now();
+        let waited = Stopwatch::start();
         let ticket = service.permit_queue().issue_ticket(service.now().time);
         let caller_deadline = self.submission.caller_deadline;
         self.set_wait_stage(index, WaitStage::First, ticket);
@@ -137,7 +138,7 @@ impl RequestBatch {
         let slot = loop {
             let resolved_under = Arc::clone(self.loaded());
             let left =
-                Nanos::new(max_wait.get().saturating_sub(began_at.elapsed().as_nanos() as u64));
+                Nanos::new(max_wait.get().saturating_sub(waited.elapsed().as_nanos() as u64));
             let slot = self.decide_with_slot(&service, left, delayed_by).await;
             self.submission.caller_deadline = caller_deadline;
             let item = self.item(index);
@@ -161,8 +162,8 @@ impl RequestBatch {
             let stage = if attempts < ATTEMPTS_MAX { stage } else { WaitStage::Last };
 
             // After a pause of the process, the caller may have given up long ago.
-            let is_overdue = began_at.elapsed()
-                > Duration::from_nanos(max_wait.get() + DRAIN_POLL_INTERVAL.get());
+            let is_overdue =
+                waited.elapsed() > Duration::from_nanos(max_wait.get() + DRAIN_POLL_INTERVAL.get());
             let current = service.loaded_arc();
             let layout = |index, loaded| self.item(index).handle(loaded).map(Handle::layout);
             let is_stale =

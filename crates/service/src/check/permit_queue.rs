@@ -14,36 +14,22 @@ use std::time::Duration;
 
 use tokio::runtime;
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::time::{Nanos, Timestamp};
+use tollkeeper_platform::clock::ticks::Stopwatch;
 use tollkeeper_platform::metrics::wait_histogram::{WaitCounts, WaitOutcome};
 
 use crate::{LoadedPolicy, Service, lock};
 
 use super::deferred_writes::is_healthy;
 use super::parking_slots::Waiter;
-use super::request::{ItemOutcome, ItemView, NextAttempt, WaitStage};
+use super::request::{ItemOutcome, ItemView, NextAttempt, Ticket, WaitStage};
 
 /// How soon the queue notices a permit that has expired, or was released at another node.
 const SCAN_INTERVAL: Duration = Duration::from_millis(5);
-
-/// The cluster time at which a check arrived, in nanoseconds, made unique. It orders the waiters, and
-/// tells any node how long the check has waited.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ticket(pub u64);
-
-impl Ticket {
-    /// The ticket of a check that could not join the queue. Its next attempt is the last.
-    pub const REFUSED: Self = Self(0);
-
-    /// Returns how long the check has waited at `now`.
-    pub(super) fn age(self, now: Timestamp) -> Option<Nanos> {
-        (self != Self::REFUSED).then(|| now.since(Timestamp::from_nanos(self.0)))
-    }
-}
 
 /// The state of the queue. Relaxed ordering is enough, because the lock guards all that matters.
 #[derive(Default)]
@@ -71,12 +57,13 @@ struct Entry {
     /// The policy and records that `charges` were resolved under.
     loaded: Weak<LoadedPolicy>,
     slot: Waiter,
-    began_at: Instant,
-    ends_at: Instant,
+    /// The time since the check arrived at any node. The other times are readings of this stopwatch.
+    age: Stopwatch,
+    ends_at: Duration,
     /// The earliest time of the next turn, so that attempts which fail at once do not spin.
-    retry_at: Instant,
+    retry_at: Duration,
     /// When the waiter is removed unless it is renewed. `None` if its owner is in this process.
-    lapses_at: Option<Instant>,
+    lapses_at: Option<Duration>,
     has_turn: bool,
     /// Whether to make the next attempt now.
     is_ready: bool,
@@ -125,15 +112,15 @@ impl<'a> PermitQueue<'a> {
     fn remove(self, queue: &mut Queue, ticket: Ticket, outcome: WaitOutcome) {
         let Some(entry) = queue.entries.remove(&ticket) else { return };
         lock(&self.0.check.parked).release(&entry.slot);
-        queue.waits.record(outcome, entry.began_at.elapsed());
+        queue.waits.record(outcome, entry.age.elapsed());
         entry.signal.notify_one();
         self.wake();
     }
 
     /// Removes the waiters that have lapsed, and wakes those that should make an attempt.
     fn scan(self, queue: &mut Queue) {
-        let now = Instant::now();
-        let has_lapsed = |entry: &Entry| entry.lapses_at.is_some_and(|at| at <= now);
+        let has_lapsed =
+            |entry: &Entry| entry.lapses_at.is_some_and(|at| at <= entry.age.elapsed());
         let lapsed = queue.entries.iter().filter(|(_, entry)| has_lapsed(entry));
         for ticket in lapsed.map(|(ticket, _)| *ticket).collect::<Vec<_>>() {
             self.remove(queue, ticket, WaitOutcome::Abandoned);
@@ -151,7 +138,7 @@ impl<'a> PermitQueue<'a> {
             let full: Vec<Key> = full.map(|charge| charge.key).collect();
             if full.is_empty() {
                 counters.set_aside(&entry.charges);
-                entry.has_turn = is_available && entry.retry_at <= now;
+                entry.has_turn = is_available && entry.retry_at <= entry.age.elapsed();
             } else {
                 entry.blocked_by = full;
             }
@@ -292,10 +279,10 @@ impl PermitWaiter {
         if let Some(place) = &place {
             queue.contended.extend(&blocked_by);
             if let Some(entry) = place.entry(&mut queue) {
-                let now = Instant::now();
+                let now = entry.age.elapsed();
                 let current = service.loaded_arc();
                 entry.ends_at = match may_wait {
-                    true => entry.began_at + Duration::from_nanos(max_wait.get()),
+                    true => Duration::from_nanos(max_wait.get()),
                     false => now,
                 };
                 entry.retry_at = if entry.has_turn { now + SCAN_INTERVAL } else { now };
@@ -327,19 +314,22 @@ impl PermitWaiter {
 
     /// Makes the waiter lapse after `duration`, unless this is called again.
     pub fn renew(&self, duration: Duration) {
-        self.place.with_entry(|entry| entry.lapses_at = Some(Instant::now() + duration));
+        self.place.with_entry(|entry| entry.lapses_at = Some(entry.age.elapsed() + duration));
     }
 
     /// Returns a future that yields `true` when the check should make its next attempt, or `false` after
     /// `longest`.
     pub fn ready(&self, longest: Duration) -> impl Future<Output = bool> + Send + use<> {
-        let (place, gives_up_at) = (self.place.clone(), Instant::now() + longest);
+        let (place, held) = (self.place.clone(), Stopwatch::start());
+        let time_left = |entry: &mut Entry| {
+            (!entry.is_ready).then(|| entry.ends_at.saturating_sub(entry.age.elapsed()))
+        };
         async move {
             loop {
-                let pending = place.with_entry(|entry| (!entry.is_ready).then_some(entry.ends_at));
-                let Some(ends_at) = pending.flatten() else { return true };
-                if timeout_at(ends_at.min(gives_up_at), place.signal.notified()).await.is_err() {
-                    return ends_at <= gives_up_at;
+                let Some(left) = place.with_entry(time_left).flatten() else { return true };
+                let longest = longest.saturating_sub(held.elapsed());
+                if timeout(left.min(longest), place.signal.notified()).await.is_err() {
+                    return left <= longest;
                 }
             }
         }
@@ -348,7 +338,7 @@ impl PermitWaiter {
     /// Returns the stage of an attempt that is made now.
     pub fn stage(&self) -> WaitStage {
         let stage = self.place.with_entry(|entry| match entry.has_turn {
-            _ if entry.ends_at <= Instant::now() => WaitStage::Last,
+            _ if entry.ends_at <= entry.age.elapsed() => WaitStage::Last,
             true => WaitStage::Turn,
             false => WaitStage::Queued,
         });
@@ -386,7 +376,6 @@ fn insert(
 ) -> Option<Place> {
     let mut ticket = item.ticket()?;
     let age = Duration::from_nanos(ticket.age(service.now().time)?.get());
-    let began_at = Instant::now().checked_sub(age)?;
     let api = item.handle(loaded)?.api_number();
     let slot = Waiter { api, keys: charges.iter().map(|charge| charge.key).collect() };
     if !service.try_acquire_parking_slot(&loaded.policy, &slot) {
@@ -403,9 +392,9 @@ fn insert(
         blocked_by: Vec::new(),
         loaded: Weak::new(),
         slot,
-        began_at,
-        ends_at: began_at,
-        retry_at: began_at,
+        age: Stopwatch::starting_at(age),
+        ends_at: age,
+        retry_at: age,
         lapses_at: None,
         has_turn: false,
         is_ready: false,

@@ -53,7 +53,7 @@ use tollkeeper_engine::time::{Nanos, Now, Timestamp};
 use tollkeeper_policy::{Handle, Request, RequestPart};
 
 use crate::operator::change_queue::PendingSave;
-use crate::{Author, CheckError, Ticket};
+use crate::{Author, CheckError};
 
 use api_restrictions::{ApiRestrictions, RestrictedItem};
 use inputs::{Inputs, StoredPart};
@@ -69,7 +69,7 @@ pub(super) use no_capacity::RefusedItem;
 pub use outcome::{ItemOutcome, LogPosition, PartOutcome};
 pub use request_rate::RequestRate;
 pub use resolve::ServiceView;
-pub use waiting::{NextAttempt, WaitStage};
+pub use waiting::{NextAttempt, Ticket, WaitStage};
 
 /// A callback that lends the request behind the charge at a given index to a visitor.
 pub(super) type WithRequest<'a> = &'a dyn Fn(usize, &mut dyn FnMut(&Request<'_>));

@@ -42,8 +42,9 @@ use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
 
 use crate::{Consensus, Core, LoadedPolicy};
 
+use super::billing::estimate_calendar;
 use super::billing::names::emit_missing_names;
-use super::billing::{DatedTotal, estimate_calendar};
+use super::provisional_times::DatedTotal;
 use super::request::ItemView;
 
 /// A request that was responded to without an outcome from the log.

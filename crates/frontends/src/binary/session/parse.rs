@@ -351,14 +351,17 @@ impl Session {
             }
             Waiting::Resumed(_) => true,
         };
+        let mut timeout = check.deadline_nanos;
         if is_attempt && let Some(waits) = &self.permit_waits {
             cold_path();
             let resumed = if let Waiting::Resumed(ticket) = waiting { Some(ticket) } else { None };
             let (service, now) = (&context.decider.service, context.clock.now().time);
             let (stage, ticket) = waits.begin_attempt(service, resumed, self.retry_timeout, now);
             queue.requests.set_wait_stage(at, stage, ticket);
+            // Later attempts have other ids, so only a deadline keeps a stalled one from being charged too.
+            timeout = timeout.or(self.retry_timeout.map(Nanos::get));
         }
-        let options = Options { form: check.form, tied: check.tied, timeout: check.deadline_nanos };
+        let options = Options { form: check.form, tied: check.tied, timeout };
         self.enqueue(queue, context, call_id, message, at, options)
     }
 

@@ -8,6 +8,8 @@ mod delays;
 #[cfg(test)]
 mod moves;
 #[cfg(test)]
+mod permit_waits;
+#[cfg(test)]
 mod plain;
 #[cfg(test)]
 mod reservations;

@@ -8,7 +8,7 @@
 //! compiles a plan on first use, and keeps the plan in a cache of bounded size.
 
 use core::ops::Range;
-use core::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Arc;
 
 use hashbrown::HashTable;
 use tollkeeper_engine::billing::totals::from_epoch_secs;
@@ -33,14 +33,19 @@ const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Identifies one handle's limits in all plan caches of the process. Unlike the handle's number, it
 /// changes with each policy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct LimitsId(u64);
+///
+/// The id is the address of an allocation. Each plan keeps that allocation, so the address is not reused.
+#[derive(Clone)]
+pub(crate) struct LimitsId(Arc<()>);
 
 impl LimitsId {
     pub(crate) fn unique() -> Self {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
-        // An odd factor spreads the ids over all bits, and keeps them distinct.
-        Self(NEXT.fetch_add(1, Ordering::Relaxed).wrapping_mul(MULTIPLIER))
+        Self(Arc::new(()))
+    }
+
+    #[inline(always)]
+    fn address(&self) -> u64 {
+        Arc::as_ptr(&self.0).addr() as u64
     }
 }
 
@@ -104,7 +109,7 @@ impl PlanCache {
     #[inline(always)]
     pub(crate) fn steps(
         &mut self,
-        id: LimitsId,
+        id: &LimitsId,
         limits: &[Limit],
         facts: &Facts<'_>,
         now: UtcTime,
@@ -124,7 +129,7 @@ impl PlanCache {
     #[inline(never)]
     fn find_or_compile(
         &mut self,
-        id: LimitsId,
+        id: &LimitsId,
         limits: &[Limit],
         facts: &Facts<'_>,
         now: UtcTime,
@@ -161,19 +166,19 @@ impl PlanCache {
 
 /// An unkeyed hash is enough, because only the policy determines which inputs exist.
 #[inline(always)]
-fn plan_hash(id: LimitsId, tier: Option<u16>, matched: &[u64]) -> u64 {
+fn plan_hash(id: &LimitsId, tier: Option<u16>, matched: &[u64]) -> u64 {
     let mix = |hash: u64, word: &u64| {
         let product = u128::from(hash ^ word) * u128::from(MULTIPLIER);
         product as u64 ^ (product >> 64) as u64
     };
     let tier = tier.map_or(0, |tier| u64::from(tier) + 1);
-    matched.iter().fold(mix(id.0, &tier), mix)
+    matched.iter().fold(mix(id.address().wrapping_mul(MULTIPLIER), &tier), mix)
 }
 
 impl Plan {
     #[cold]
     fn compile(
-        id: LimitsId,
+        id: &LimitsId,
         limits: &[Limit],
         request: &Facts<'_>,
         now: UtcTime,
@@ -196,7 +201,7 @@ impl Plan {
         }
         Self {
             hash: plan_hash(id, facts.tier, facts.matched),
-            limits: id,
+            limits: id.clone(),
             tier: facts.tier,
             matched: facts.matched.into(),
             valid,
@@ -205,8 +210,8 @@ impl Plan {
     }
 
     #[inline(always)]
-    fn is_for(&self, id: LimitsId, facts: &Facts<'_>, now: UtcTime) -> bool {
-        self.limits == id
+    fn is_for(&self, id: &LimitsId, facts: &Facts<'_>, now: UtcTime) -> bool {
+        Arc::ptr_eq(&self.limits.0, &id.0)
             && self.tier == facts.tier
             && self.valid.contains(&now)
             && match (&*self.matched, facts.matched) {

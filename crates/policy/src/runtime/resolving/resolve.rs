@@ -161,7 +161,7 @@ impl Handle {
             }
         }
 
-        let steps = plans.steps(self.limits.id, &self.limits, &facts, context.calendar, calendars);
+        let steps = plans.steps(&self.limits.id, &self.limits, &facts, context.calendar, calendars);
         let mut cache = RequestCache::new(calendars);
         for step in steps {
             let Some(limit) = self.limits.get(usize::from(step.index)) else { break };

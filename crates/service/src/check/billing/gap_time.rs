@@ -14,13 +14,11 @@
 //! [`provisional_times`](super::provisional_times) adds the missing gap later.
 
 use tollkeeper_engine::billing::totals::{GapScope, Span, to_epoch_secs};
-use tollkeeper_engine::time::{Nanos, Now, UtcTime};
+use tollkeeper_engine::time::{Now, UtcTime};
 
 use crate::check::deferred_writes::{DeferredWrites, is_healthy};
+use crate::check::provisional_times::ORDINARY_SKEW_MAX;
 use crate::{Consensus, Core};
-
-/// Clocks that differ by no more than this do not suggest that a node is applying old entries.
-pub(super) const ORDINARY_SKEW_MAX: Nanos = Nanos::from_secs(1);
 
 /// The time at which a request was served, as far as this node knows.
 #[derive(Clone, Copy)]

@@ -30,7 +30,7 @@ pub(super) mod mode_gaps;
 
 mod gap_time;
 
-mod provisional_times;
+mod time_confirmation;
 
 pub(super) mod booked_thresholds;
 
@@ -42,5 +42,4 @@ pub(super) mod removal;
 
 pub(super) use before_submit::BeforeSubmit;
 pub(super) use gap_time::{GapTime, estimate_calendar};
-pub(super) use provisional_times::{DatedTotal, ProvisionalTimes};
 pub(super) use totals::complete_totals;

@@ -12,11 +12,11 @@ use tollkeeper_policy::{Limit, Scratch};
 
 use crate::LoadedPolicy;
 use crate::check::deferred_writes::DeferredWrites;
+use crate::check::provisional_times::DatedTotal;
 use crate::check::request::{ItemView, Operation};
 
 use super::gap_time::{GapTime, may_be_outdated};
 use super::names::Namer;
-use super::provisional_times::DatedTotal;
 
 /// Gaps are rounded outwards to this granularity, so that few requests need an event. A request at
 /// second 130 gives a gap from 120 to 179.

@@ -63,7 +63,11 @@ impl Node {
         let loaded = Arc::clone(batch.loaded());
         let handle = loaded.policy.find_handle("a", None).unwrap();
         let mut values = vec![None; handle.slots().len()];
-        values[handle.slot("team").unwrap()] = Some(check.team.as_bytes());
+        for (name, value) in [("method", "GET"), ("path", "/"), ("team", check.team)] {
+            if let Some(slot) = handle.slot(name) {
+                values[slot] = Some(value.as_bytes());
+            }
+        }
         batch.check(handle, &Request { values: &values, costs: &[check.cost] }, intent);
         if let Some(key) = check.key {
             let key = RawIdempotencyKey { principal: "", text: key.as_bytes() };
@@ -154,7 +158,7 @@ async fn a_wait_ends_at_the_delay_or_when_the_caller_gives_up() {
     for node in nodes(SLOTS) {
         node.acquire(Check { cost: 2, ..CHECK }).await;
         for (max_wait, expected) in [(60_000, 10_000), (700, 700), (0, 0)] {
-            let began_at = Instant::now();
+            let began_at = Stopwatch::start();
             let waiter =
                 node.start(Check { max_wait: Nanos::from_millis(max_wait), ..CHECK }).await;
             assert_eq!(waiter.await.unwrap(), None);
@@ -271,10 +275,10 @@ async fn a_shutdown_denies_the_waiters() {
 async fn waiters_follow_a_policy_change() {
     for (new, is_allowed) in [
         (SLOTS.replace("= 2", "= 3"), true),
-        (SLOTS.replace("delay", "mode = 'off', delay"), true),
         (SLOTS.replace(", delay = '10s'", ""), false),
         (SLOTS.replace("'10s'", "'1ms'"), false),
-        // The check has no value for the new attribute.
+        // A parked check cannot be resolved under another layout.
+        (SLOTS.replace("delay", "mode = 'off', delay"), false),
         (SLOTS.replace("['team']", "['org', 'team']"), false),
     ] {
         let node = Node::new(SLOTS, false);

@@ -14,12 +14,27 @@ use core::ops::Range;
 use tollkeeper_engine::batch::Outcome;
 use tollkeeper_engine::charge::{Charge, ChargeOn, Effect};
 use tollkeeper_engine::decision::{Reading, Verdict};
-use tollkeeper_engine::time::Nanos;
+use tollkeeper_engine::time::{Nanos, Timestamp};
 use tollkeeper_policy::Handle;
 
-use crate::{LoadedPolicy, Ticket};
+use crate::LoadedPolicy;
 
 use super::{ItemView, Requests};
+
+/// The cluster time at which a check arrived, in nanoseconds, made unique. It orders the waiters, and
+/// tells any node how long the check has waited.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ticket(pub u64);
+
+impl Ticket {
+    /// The ticket of a check that could not join the queue. Its next attempt is the last.
+    pub const REFUSED: Self = Self(0);
+
+    /// Returns how long the check has waited at `now`.
+    pub(in crate::check) fn age(self, now: Timestamp) -> Option<Nanos> {
+        (self != Self::REFUSED).then(|| now.since(Timestamp::from_nanos(self.0)))
+    }
+}
 
 /// Which attempt of a check that may wait an item is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

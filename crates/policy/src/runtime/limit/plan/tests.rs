@@ -233,7 +233,7 @@ fn a_plan_has_the_limits_in_scope_for_any_matched_routes() {
             let includes = |index: u16| limits[usize::from(index)].scope.includes(&facts);
 
             let found: Vec<u16> = plans
-                .steps(limits.id, limits, &facts, from_epoch_secs(START as u32), calendars)
+                .steps(&limits.id, limits, &facts, from_epoch_secs(START as u32), calendars)
                 .iter()
                 .filter(|step| !step.has_conditions || includes(step.index))
                 .map(|step| step.index)
@@ -257,7 +257,7 @@ fn the_cache_stays_within_its_maximum() {
         for routes in 0..plan_count {
             let facts = Facts { matched: &[routes], ..Facts::for_tier(None) };
             let before = cache.step_count;
-            cache.steps(many.id, limits, &facts, UtcTime::default(), &mut calendars);
+            cache.steps(&many.id, limits, &facts, UtcTime::default(), &mut calendars);
             evictions += usize::from(cache.step_count < before);
             assert!(cache.step_count <= STEPS_MAX && cache.plans.len() <= STEPS_MAX);
         }
