@@ -16,11 +16,12 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tollkeeper_engine::charge::{Charge, Effect};
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::time::{Nanos, Timestamp};
+use tollkeeper_platform::clock::ticks::Stopwatch;
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_policy::{Handle, Policy, Scratch};
 
@@ -132,7 +133,7 @@ impl RequestBatch {
             return self.wait_out_delay(&service, slot).await;
         };
 
-        let began_at = Instant::now();
+        let waited = Stopwatch::start();
         let ticket = service.permit_queue().issue_ticket(service.now().time);
         // Cluster time can pause or move backwards during the wait, unlike the caller's timeout.
         let caller_timeout = self.submission.caller_deadline.map(|at| at.since(service.now().time));
@@ -142,7 +143,7 @@ impl RequestBatch {
         let slot = loop {
             let resolved_under = Arc::clone(self.loaded());
             let left =
-                Nanos::new(max_wait.get().saturating_sub(began_at.elapsed().as_nanos() as u64));
+                Nanos::new(max_wait.get().saturating_sub(waited.elapsed().as_nanos() as u64));
             let slot = self.decide_with_slot(&service, left, delayed_by).await;
             let item = self.item(index);
             if item.has_waited()
@@ -165,8 +166,8 @@ impl RequestBatch {
             let stage = if attempts < ATTEMPTS_MAX { stage } else { WaitStage::Last };
 
             // After a pause of the process, the caller may have given up long ago.
-            let is_overdue = began_at.elapsed()
-                > Duration::from_nanos(max_wait.get() + DRAIN_POLL_INTERVAL.get());
+            let is_overdue =
+                waited.elapsed() > Duration::from_nanos(max_wait.get() + DRAIN_POLL_INTERVAL.get());
             let current = service.loaded_arc();
             let layout = |index, loaded| self.item(index).handle(loaded).map(Handle::layout);
             let is_stale =
@@ -176,7 +177,7 @@ impl RequestBatch {
             } else {
                 self.restart_last(stage, current);
             }
-            let timeout = attempt_timeout(caller_timeout, began_at, waiter.as_ref());
+            let timeout = attempt_timeout(caller_timeout, waited.elapsed(), waiter.as_ref());
             self.submission.caller_deadline = timeout.map(|left| service.now().time.after(left));
         };
 
@@ -331,13 +332,13 @@ impl RequestBatch {
     }
 }
 
-/// Returns the time within which a further attempt needs a response, if the check began at `began_at`.
+/// Returns the time within which a further attempt needs a response, after a wait of `waited`.
 fn attempt_timeout(
     caller_timeout: Option<Nanos>,
-    began_at: Instant,
+    waited: Duration,
     waiter: Option<&PermitWaiter>,
 ) -> Option<Nanos> {
-    let elapsed = began_at.elapsed().as_nanos() as u64;
+    let elapsed = waited.as_nanos() as u64;
     let for_caller = caller_timeout.map(|timeout| timeout.get().saturating_sub(elapsed));
     // A check stops waiting for the log three quarters of the way to its deadline.
     let for_wait = waiter.map(|waiter| (waiter.time_left() + LOG_GRACE).as_nanos() as u64 / 3 * 4);
