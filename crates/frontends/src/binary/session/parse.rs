@@ -358,7 +358,7 @@ impl Session {
             let (service, now) = (&context.decider.service, context.clock.now().time);
             let (stage, ticket) = waits.begin_attempt(service, resumed, self.retry_timeout, now);
             queue.requests.set_wait_stage(at, stage, ticket);
-            // Later attempts have other ids, so only a deadline keeps a stalled one from being charged too.
+            // A stalled attempt must not take a permit long after its client has moved on.
             timeout = timeout.or(self.retry_timeout.map(Nanos::get));
         }
         let options = Options { form: check.form, tied: check.tied, timeout };

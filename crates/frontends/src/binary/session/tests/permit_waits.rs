@@ -76,8 +76,6 @@ fn a_denial_is_provisional_only_with_both_flags() {
     assert_eq!(service.permit_queue().stats().0, 0);
 }
 
-/// The client may have gone on at another node with a new sequence, so a late attempt would be charged
-/// in addition.
 #[test]
 fn an_attempt_without_a_deadline_expires_like_the_previous_request() {
     let service = service_with(POLICY, 1000);
