@@ -13,6 +13,7 @@ SETTLE, CANCEL, WAIT = 0x22, 0x27, 0x29
 ANSWER, ERROR = 0x8000, 0xFFFF
 SHUTTING_DOWN, NO_QUORUM, UNKNOWN_OUTCOME, UNSUPPORTED_FLAG = 0x0205, 0x0206, 0x0110, 0x0104
 DEADLINE, FAILED_OPEN, RESUMED, LAST_TRY = 0x0004, 0x0200, 0x0800, 0x8000
+REQUEST_ID, MAY_FORGET_ID = 0x0008, 0x1000
 
 
 def op(frame):
@@ -54,6 +55,17 @@ def error(frame, code):
 def failed_open(frame):
     """What a node without a quorum answers to this check, if the policy allows when unavailable."""
     return struct.pack("<IHH", 56, ANSWER | CHECK, FAILED_OPEN) + frame[8:16] + struct.pack("<BBH36x", 1, 0, 0xFFFF)
+
+
+def ready(frame):
+    """The response to this WAIT that asks for the next attempt."""
+    return struct.pack("<IHH", 17, ANSWER | WAIT, 0) + frame[8:16] + b"\1"
+
+
+def request_id(frame):
+    """The session and the sequence of a CHECK, or None."""
+    flags = frame_flags(frame)
+    return struct.unpack_from("<QQ", frame, 41 if flags & DEADLINE else 33) if flags & REQUEST_ID else None
 
 
 def frames(connection):

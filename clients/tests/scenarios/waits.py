@@ -12,14 +12,18 @@ from proxy import (
     ANSWER,
     CHECK,
     LAST_TRY,
+    MAY_FORGET_ID,
     RESUMED,
     UNSUPPORTED_FLAG,
     WAIT,
+    Cut,
     Proxy,
     error,
     failed_open,
     frame_flags,
     op,
+    ready,
+    request_id,
 )
 from stage import THREADED, WITH_LUA, App, Server, Stage, new_user, scenario
 
@@ -238,6 +242,51 @@ def a_waiter_whose_response_is_lost_takes_one_permit_and_is_charged_once(stage: 
             assert_served(caller.head(), 1)
             assert lost.is_set()
             equal((server.used("slot", user), server.used("many", user)), (1, 1))
+
+
+@scenario(client_only=True, languages=WITH_LUA)
+def a_waiter_keeps_its_request_id_after_an_unknown_outcome(stage: Stage) -> None:
+    server = stage.server(POLICY)
+    # The Lua client tries each address only once.
+    proxies = [Proxy(server) for _ in range(3)]
+    app = stage.app(*proxies, prefer_leader=0)
+
+    def lose_response(lost: int) -> None:
+        """Loses the response to the attempt at index `lost`. The next two attempts get provisional denials."""
+        user, denied = new_user(), lost + 3
+        attempts: list[bytearray] = []
+        waits_after: list[int] = []
+
+        def handle_request(frame: bytearray) -> Any:
+            if op(frame) == CHECK:
+                attempts.append(frame)
+            elif op(frame) == WAIT and any(frame[WAIT_TIMEOUT]):
+                waits_after.append(len(attempts))
+                return ready(frame) if len(attempts) < denied else None
+            return None
+
+        def handle_response(frame: bytearray) -> bytearray:
+            if op(frame) == ANSWER | CHECK and len(attempts) == lost + 1:
+                raise Cut
+            return frame
+
+        permits = take_permits(server, user)
+        for proxy in proxies:
+            proxy.on_request, proxy.on_answer = handle_request, handle_response
+        with app.begin("GET /slot", user, stream_ms=FOREVER) as caller:
+            until("the check waits after its retries", lambda: denied in waits_after)
+            release(server, *permits)
+            assert_served(caller.head(), 1)
+            equal((server.used("slot", user), server.used("many", user)), (1, 1))
+
+        ids = [request_id(attempt) for attempt in attempts]
+        assert len(ids) > denied and ids[lost] and ids[lost] not in ids[:lost], ids
+        equal(set(ids[lost:]), {ids[lost]}, "request ids since the lost response")
+        assert not any(frame_flags(attempt) & MAY_FORGET_ID for attempt in attempts[lost + 1 :])
+
+    # The first attempt, and then a resumed attempt.
+    lose_response(0)
+    lose_response(1)
 
 
 @scenario(client_only=True, languages=WITH_LUA)
