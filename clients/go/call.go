@@ -29,6 +29,8 @@ type call struct {
 	exactOnly bool
 	// mayBeCharged is set once the outcome of any attempt is unknown.
 	mayBeCharged bool
+	// kept, if not nil, takes ownership of the call's idempotency key.
+	kept *keptID
 	// sent, if not nil, is called whenever the request is queued on a connection, and whenever the
 	// request has failed on every node.
 	sent func()

@@ -234,7 +234,9 @@ func (c *Client) requestDecision(k *call, q question) (Decision, error) {
 			other.waiter.connection = from
 			other.waiter.leaveUnless(keptWaiter)
 		} else if err == nil && other.held() != kept {
-			c.giveBack(other)
+			if keptWaiter == nil || !keptWaiter.kept.claims(other) {
+				c.giveBack(other)
+			}
 		}
 	}
 	q.flags |= flagRendered | flagDeadline
@@ -244,6 +246,9 @@ func (c *Client) requestDecision(k *call, q question) (Decision, error) {
 		}
 		if d.FailedOpen && d.logIndex == 0 && !d.Local && k.local == nil && k.connection.node != 0 {
 			return errFailedOpen // Retry, because another node may have a quorum.
+		}
+		if d.waiter != nil && k.mayBeCharged && k.kept == nil {
+			k.kept = &keptID{ended: make(chan struct{})}
 		}
 		c.preference.note(&d)
 		if d.logIndex != 0 {
@@ -259,6 +264,7 @@ func (c *Client) requestDecision(k *call, q question) (Decision, error) {
 	}
 	if d.waiter != nil {
 		d.waiter.node, d.waiter.connection, keptWaiter = k.node, k.connection, d.waiter
+		d.waiter.kept = k.kept
 	}
 	switch {
 	case q.flags&flagResumed != 0 && d.FailedOpen && d.logIndex == 0:
@@ -289,7 +295,16 @@ func (c *Client) ask(k *call, q *question, late func(frame, *handle, *connection
 	}
 	var id requestID
 	var doubtedAt [16]byte // instance that received the last attempt with an unknown outcome
-	defer func() { c.sessions.free(id) }()
+	if k.kept != nil {
+		id, k.mayBeCharged = k.kept.id, true
+	}
+	defer func() {
+		if k.kept != nil {
+			k.kept.id = id
+		} else {
+			c.sessions.free(id)
+		}
+	}()
 	once := func() (err error) {
 		if err = k.awaitDrain(q.op); err != nil {
 			return err
@@ -348,8 +363,8 @@ func (c *Client) ask(k *call, q *question, late func(frame, *handle, *connection
 				c.sessions.forget(id.session)
 
 				// Retrying with a new idempotency key could charge twice. Do so only on a server
-				// with different counters, and never for an adjustment.
-				mayStartAnew := k.connection.instance != doubtedAt && q.op != opAdjust
+				// with different counters, and never for an adjustment or a waiting check.
+				mayStartAnew := k.connection.instance != doubtedAt && q.op != opAdjust && q.flags&flagResumed == 0
 				if k.mayBeCharged && !mayStartAnew {
 					return fmt.Errorf("%w: %w", errInDoubt, err)
 				}

@@ -6,6 +6,7 @@ package tollkeeper
 import (
 	"context"
 	"errors"
+	"sync/atomic"
 	"time"
 )
 
@@ -22,6 +23,29 @@ type waiter struct {
 	ticket     uint64
 	node       int
 	connection *connection
+	kept       *keptID // nil unless an attempt has had an unknown outcome
+}
+
+// keptID is the idempotency key of an attempt that may have been charged. All later attempts of the
+// check use it, and it stays in the session's deduplication window until the wait ends.
+type keptID struct {
+	id requestID
+	// hasWon is set when a late response shows that the key holds a permit.
+	hasWon atomic.Bool
+	// permit is what the check returned to its caller. It is valid once ended is closed.
+	permit [16]byte
+	ended  chan struct{}
+}
+
+// claims reports whether the check returns the permit of a late response to its caller. A later
+// attempt gets the same permit, so claims blocks until the wait ends. kept may be nil.
+func (kept *keptID) claims(late Decision) bool {
+	if kept == nil || late.Permit == nil {
+		return false
+	}
+	kept.hasWon.Store(true)
+	<-kept.ended
+	return kept.permit == late.held()
 }
 
 // leaveUnless removes the check from the queue, unless kept is the same place. kept may be nil.
@@ -34,12 +58,22 @@ func (w *waiter) leaveUnless(kept *waiter) {
 // awaitPermit continues a check after a provisional denial, and returns the final decision. Without
 // a decision, the latest denial is the result, because failing open would admit the whole queue.
 // The error is non-nil only if ctx was cancelled.
-func (c *Client) awaitPermit(ctx context.Context, q question, denial Decision) (Decision, error) {
+func (c *Client) awaitPermit(ctx context.Context, q question, denial Decision) (result Decision, _ error) {
+	kept := denial.waiter.kept
+	defer func() {
+		if kept != nil {
+			c.sessions.free(kept.id)
+			kept.permit = result.held()
+			close(kept.ended)
+		}
+	}()
+
 	q.flags |= flagResumed
 	for endsAt := time.Now().Add(permitWaitMax); c.awaitReady(ctx, denial.waiter, endsAt); {
 		q.ticket = denial.waiter.ticket
-		k := call{client: c, ctx: ctx, exactOnly: true}
+		k := call{client: c, ctx: ctx, exactOnly: true, kept: kept}
 		d, err := c.requestDecision(&k, q)
+		kept = k.kept
 		if err != nil {
 			if ctx.Err() == nil && c.life.Err() == nil {
 				c.log.warn(denied, err)
@@ -74,7 +108,7 @@ func (c *Client) awaitReady(ctx context.Context, w *waiter, endsAt time.Time) bo
 		if err != nil {
 			return sleep(ctx, failedWaitPause)
 		}
-		if isReady {
+		if isReady || w.kept != nil && w.kept.hasWon.Swap(false) {
 			return true
 		}
 	}

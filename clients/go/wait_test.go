@@ -113,6 +113,51 @@ func TestCancelledCheckGivesUpWhatItsAttemptWins(t *testing.T) {
 	}
 }
 
+// doubt makes a check wait after its first attempt has had an unknown outcome.
+func (m *mock) doubt() (first received) {
+	first = m.expect(opCheck)
+	first.socket.Write(errorFrame(m.t, codeUnknownOutcome).appendTo(nil, first.callID))
+	m.queue(m.expect(opCheck), 7)
+	return first
+}
+
+func TestWaiterIsDeniedIfItsKeptIDIsForgotten(t *testing.T) {
+	for _, code := range []uint16{codeStaleSequence, codeUnknownSession} {
+		m := newMock(t)
+		c, _ := newClient(t, m)
+		result := startWaiting(context.Background(), c)
+		first := m.doubt()
+		m.expectWait(7, false).ready(1)
+		check := m.expect(opCheck)
+		equal(t, check.id(), first.id())
+		one := c.sessions.open[0]
+		check.socket.Write(errorFrame(t, code).appendTo(nil, check.callID))
+		m.expectWait(7, true)
+		equal(t, must(result()).Allowed, false)
+		equal(t, slices.Contains(one.busy, true), false)
+	}
+}
+
+func TestWaiterKeepsThePermitOfALateResponse(t *testing.T) {
+	slow, next := newMock(t), newMock(t)
+	c, _ := newClient(t, slow, next)
+	c.config.Timeout = 2 * time.Second
+	result := startWaiting(context.Background(), c)
+	first := slow.expect(opCheck)
+	next.queue(next.expect(opCheck), 7)
+	r := next.expectWait(7, false)
+	slow.answer(first, "answer_permit")
+	for ; r.op == opWait; r = <-next.requests {
+		r.ready(0)
+	}
+	equal(t, r.op, opCheck)
+	equal(t, r.id(), first.id())
+	next.answer(r, "answer_permit")
+	equal(t, must(result()).Permit.ID, permitID)
+	time.Sleep(50 * time.Millisecond)
+	equal(t, len(slow.requests)+len(next.requests), 0)
+}
+
 func TestWaiterLeavesTheOldNodeAfterASwitch(t *testing.T) {
 	old, leader := newMock(t), newMock(t)
 	c, _ := newClient(t, old, leader)

@@ -15,7 +15,7 @@ import type { Settings } from "./settings";
 import { Settlements } from "./settlements";
 import { Slots } from "./slots";
 import { amount, type Amounts, bind, type Lookup } from "./values";
-import { type Caller, leaveQueue, PermitWaits, type Waiter } from "./waits";
+import { type Caller, leaveQueue, PermitWaits, type Place, type Waiter } from "./waits";
 import { Flag, Op, type Reader, type Writer } from "./wire";
 
 const WAITING_MAX = 10_000;
@@ -83,6 +83,8 @@ interface Call {
   sequence: number;
   /** The id of the permit or reservation that was returned to the caller. */
   kept: Uint8Array | undefined;
+  /** The waiting check whose later attempts keep this call's idempotency key. */
+  heir: Waiter | undefined;
 }
 
 /**
@@ -207,6 +209,7 @@ export class Calls {
 
   private start<T>(request: Call["request"]): Promise<T> {
     return new Promise<T>((resolve, reject) => {
+      const keptId = "lookup" in request ? request.waiter?.place.keptId : undefined;
       const call: Call = {
         key: 0,
         request,
@@ -215,13 +218,14 @@ export class Calls {
         startedAt: performance.now(),
         sentAt: 0,
         tries: 0,
-        doubts: 0,
+        doubts: keptId ? 1 : 0,
         hasDeadline: isDecision(request),
         link: undefined,
         values: undefined,
-        session: undefined,
-        sequence: 0,
+        session: keptId?.session,
+        sequence: keptId?.sequence ?? 0,
         kept: undefined,
+        heir: undefined,
       };
       this.nodes.calledAt = call.startedAt;
       const { handle, maxima, refusal, trouble, link } = this.nodes;
@@ -287,6 +291,8 @@ export class Calls {
     } else if (link.isLocal && hasWaited(request)) {
       // Local fallback counts no permits, so it would admit the whole queue.
       this.fail(call, "unavailable", "no node has a quorum");
+    } else if (hasWaited(request) && call.session && isDoubtedElsewhere(call, link)) {
+      this.fail(call, "unavailable", `${IN_DOUBT}: another server answers now`);
     } else if (call.tries > TRIES_MAX) {
       this.fail(call, "unavailable", `no answer in ${TRIES_MAX} tries: ${this.nodes.trouble}`);
     } else if ("lookup" in request) {
@@ -416,7 +422,8 @@ export class Calls {
   ): void {
     this.preference.note(verdict);
     if (call.key === 0) {
-      this.giveBack(call, link, verdict);
+      if (call.heir && verdict.permit) void this.offerToHeir(call, call.heir, link, verdict);
+      else this.giveBack(call, link, verdict);
       return;
     }
     const { failedOpen, isCounted, isLocal, ticket } = verdict;
@@ -445,13 +452,24 @@ export class Calls {
     if (failedOpen) this.log.warn("open", `${cause}, so a request passed`);
     else if (!isLocal) this.log.decided();
     call.kept = (verdict.permit ?? verdict.reservation)?.id;
-    if (!ticket) this.succeed(call, verdict);
-    else this.succeed(call, this.permitWaits.enqueue(question, { denial: verdict, ticket, link }));
+    if (ticket) this.waitForPermit(call, question, { denial: verdict, ticket, link });
+    else this.succeed(call, verdict);
+  }
+
+  /** Completes a call that has received a provisional denial. */
+  private waitForPermit(call: Call, question: Question, place: Place): void {
+    // `doubts` includes the attempt that was denied.
+    const { session, sequence, doubts } = call;
+    if (session && doubts > 1) place.keptId = { session, sequence };
+    if (question.waiter) question.waiter.place = place;
+    const started = question.waiter ? undefined : this.permitWaits.enqueue(question, place);
+    if (place.keptId) call.heir = question.waiter ?? started;
+    this.succeed(call, started?.result ?? place.denial);
   }
 
   private handleFailure(call: Call, link: Link, failure: answers.Failure): void {
     const { code, message, handle } = failure;
-    if (code !== Code.unknownOutcome) call.doubts -= 1;
+    if (code !== Code.unknownOutcome && code !== Code.internal) call.doubts -= 1;
     if (cannotDecide(code)) link.node.refusedAt = performance.now();
     if (call.link !== link || call.key === 0) {
       // The call has already completed, or has been retried on another node.
@@ -481,6 +499,21 @@ export class Calls {
       this.fail(call, kindOf(code), message);
     }
     this.sendUnsent();
+  }
+
+  /**
+   * Handles a late permit whose idempotency key is still in use. The waiter's next attempt gets the
+   * same permit, so it is released only if the wait ends without it.
+   */
+  private async offerToHeir(
+    call: Call,
+    heir: Waiter,
+    link: Link,
+    late: answers.Verdict,
+  ): Promise<void> {
+    heir.wake();
+    call.kept = (await heir.result.catch(() => undefined))?.permit?.id;
+    this.giveBack(call, link, late);
   }
 
   /**
@@ -611,6 +644,11 @@ function hasOwnId(request: Call["request"]): boolean {
   return "lookup" in request && Boolean(request.adjustment?.requestId);
 }
 
+/** Returns whether an attempt may have been charged under a key that `link` does not know. */
+function isDoubtedElsewhere(call: Call, link: Link): boolean {
+  return call.doubts > 0 && call.session?.instance !== link.hello.instance;
+}
+
 /**
  * Returns the error that prevents sending an adjustment on `link`, if any. The node must be able to
  * make exact decisions and to detect a duplicate.
@@ -622,7 +660,7 @@ function obstacleToAdjusting(call: Call, link: Link): TollkeeperError | undefine
   if (!link.session) {
     return new TollkeeperError("setup", "an adjustment needs a `requestId`, or the right `check`");
   }
-  if (call.doubts > 0 && call.session?.instance !== link.hello.instance) {
+  if (isDoubtedElsewhere(call, link)) {
     return new TollkeeperError("unavailable", `${IN_DOUBT}: another server answers now`);
   }
   return undefined;

@@ -49,6 +49,7 @@ export const Code = {
   shuttingDown: 0x0205,
   noQuorum: 0x0206,
   notLeader: 0x0207,
+  internal: 0x0301,
 } as const;
 
 /** Returns whether `code` means that the node cannot get a decision through the Raft log. */

@@ -1,6 +1,7 @@
 // Waiting for a concurrency permit (SPEC.md, section 6.10). After a provisional denial, a check
 // alternates between WAIT requests and further attempts until it has a decision. Each attempt is an
-// ordinary call with its own sequence and timeout. Without a decision, the latest denial stands.
+// ordinary call with its own timeout, and with its own sequence until an attempt has an unknown
+// outcome. Without a decision, the latest denial stands.
 
 import { setTimeout as sleep } from "node:timers/promises";
 
@@ -10,7 +11,7 @@ import type { Connection } from "./connection";
 import { messageOf, TollkeeperError } from "./errors";
 import { type Exchange, onEnd, type Upgrade } from "./exchange";
 import { Permit } from "./leases";
-import type { Link } from "./nodes";
+import type { Link, Session } from "./nodes";
 import * as requests from "./requests";
 import { Flag, Op, type Writer } from "./wire";
 
@@ -28,11 +29,13 @@ export interface Place {
   denial: answers.Verdict;
   ticket: Uint8Array;
   link: Link;
+  /** The idempotency key of an attempt that may have been charged. All later attempts keep it. */
+  keptId?: { session: Session; sequence: number };
 }
 
 /** The checks of one client that wait for permits. */
 export class PermitWaits {
-  private readonly waiters = new Map<Waiter, Promise<answers.Verdict>>();
+  private readonly waiters = new Set<Waiter>();
   private isClosed = false;
 
   constructor(private readonly calls: Calls) {}
@@ -42,32 +45,31 @@ export class PermitWaits {
     return this.waiters.size === 0;
   }
 
-  /** Handles a provisional denial, and returns the result of the call that received the denial. */
-  enqueue(question: Question, place: Place): answers.Verdict | Promise<answers.Verdict> {
-    if (question.waiter) {
-      question.waiter.place = place;
-      return place.denial;
-    }
+  /** Starts the wait after a check's first provisional denial, unless the check cannot wait. */
+  enqueue(question: Question, place: Place): Waiter | undefined {
     if (this.isClosed || this.waiters.size >= WAITERS_MAX) {
       leaveQueue(place.link.connection, place.ticket);
-      return place.denial;
+      return undefined;
     }
     const waiter = new Waiter(this.calls, question, place);
-    const verdict = waiter.run().finally(() => this.waiters.delete(waiter));
-    this.waiters.set(waiter, verdict);
-    return verdict;
+    const remove = (): boolean => this.waiters.delete(waiter);
+    this.waiters.add(waiter);
+    waiter.result.then(remove, remove);
+    return waiter;
   }
 
   /** Denies all waiting checks. Resolves once their attempts in flight have ended. */
   async close(): Promise<void> {
     this.isClosed = true;
-    for (const waiter of this.waiters.keys()) waiter.stop();
-    await Promise.allSettled(this.waiters.values());
+    for (const waiter of this.waiters) waiter.stop();
+    await Promise.allSettled([...this.waiters].map((waiter) => waiter.result));
   }
 }
 
 /** One check that waits for a permit. */
 export class Waiter {
+  /** Resolves to the final decision. Rejects if the caller has left. */
+  readonly result: Promise<answers.Verdict>;
   private isStopped = false;
   private hasCallerLeft = false;
   private waitSentAt = -Infinity;
@@ -78,10 +80,16 @@ export class Waiter {
     private readonly calls: Calls,
     private readonly question: Question,
     public place: Place,
-  ) {}
+  ) {
+    this.result = this.run();
+  }
 
-  /** Resolves to the final decision. Rejects if the caller has left. */
-  async run(): Promise<answers.Verdict> {
+  /** Makes the next attempt without waiting for the response to the current WAIT. */
+  wake(): void {
+    this.interrupt?.();
+  }
+
+  private async run(): Promise<answers.Verdict> {
     const timer = setTimeout(this.stop, WAIT_MS_MAX);
     const { caller } = this.question;
     const signal = caller && "signal" in caller ? caller.signal : undefined;

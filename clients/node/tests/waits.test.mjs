@@ -86,3 +86,24 @@ test("an aborted Fetch request leaves the queue, and reaches no callback", async
   assert.equal((await response).status, 429);
   await until(() => server.seen.wait.some(leavesQueue));
 });
+
+for (const code of [0x0111, 0x0112]) {
+  test(`a waiter is denied if its kept request id gets error ${code}`, async (t) => {
+    const responses = [error(0x0110), provisionalDenial(), error(code), vector("answer_permit")];
+    const server = await mock(t, { check: () => responses.shift(), wait: () => waitAnswer(1) });
+    assert.equal((await clientOf(t, server).check({}, CAN_WAIT)).allowed, false);
+    assert.deepEqual(server.seen.check.map(sequence), [1n, 1n, 1n]);
+  });
+}
+
+test("a waiter keeps the permit of a late response to its request id", async (t) => {
+  const slow = await mock(t, { check: silent });
+  const next = await mock(t, { check: queueing(() => vector("answer_permit")), wait: silent });
+  const client = clientOf(t, [slow, next], { timeoutMs: 3000 });
+  const decision = client.check({}, CAN_WAIT);
+  await until(() => next.seen.wait.length === 1);
+  slow.sockets[0].write(answering(slow.seen.check[0], vector("answer_permit")));
+  assert.ok((await decision).permit);
+  await sleep(50);
+  assert.deepEqual([...slow.seen.release, ...next.seen.release], []);
+});
