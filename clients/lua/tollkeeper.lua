@@ -604,6 +604,12 @@ local function drop_id(call)
   call.id, call.session = nil, nil
 end
 
+-- Like `drop_id`, but a queued check keeps a key that may have been charged, so that no later attempt charges again.
+---@param call table
+local function drop_id_unless_in_doubt(call)
+  if not (call.is_queued and call.may_be_charged) then drop_id(call) end
+end
+
 -- Assigns an idempotency key to the call, opening a session if necessary. The call gets no key if the server does not
 -- offer sessions to this client. On failure, returns the reason, and whether the node is up but cannot decide exactly.
 ---@param client table
@@ -975,7 +981,7 @@ end
 ---@return table? answer, string? why
 local function resume(client, call)
   local nodes, node = client.nodes, call.node
-  call.is_queued, call.may_be_charged = false, false
+  call.is_queued = false
   if call.socket then
     local answer, why, again = client:try(node, CHECK, call.api, call.values, call.cost, nodes and #nodes > 1, call)
     if answer or not again then return answer, why end
@@ -1005,7 +1011,7 @@ local function wait_for_permit(client, call, denial)
     sleep(next_attempt_at - seconds_now())
     next_attempt_at = seconds_now() + ATTEMPT_INTERVAL_MIN
     local answer, why = resume(client, call)
-    drop_id(call)
+    drop_id_unless_in_doubt(call)
     if not answer or answer.failed_open and not answer.is_counted then
       if answer and answer.permit then client:release(answer.permit) end
       denial.failed = why or "the server failed open"
@@ -1025,6 +1031,7 @@ end
 local function wait(client, call, answer, before_delay)
   client.waiters[call], client.waiter_count = true, client.waiter_count + 1
   if call.is_queued then answer = wait_for_permit(client, call, answer) end
+  drop_id(call)
   if answer.delay then
     if before_delay then before_delay(client, answer) end
     sleep(math.min(answer.delay, WAIT_SECONDS_MAX))
@@ -1038,7 +1045,7 @@ end
 function Client:send(request, api, values, cost, can_wait, before_delay)
   local call = { client = self, request = request, api = api, values = values, cost = cost, can_wait = can_wait }
   local answer, why = self:make_tries(call)
-  drop_id(call)
+  drop_id_unless_in_doubt(call)
   if can_wait and answer and (call.is_queued or answer.delay) then return wait(self, call, answer, before_delay) end
   return answer, why, call.has_setup_error
 end

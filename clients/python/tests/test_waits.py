@@ -9,15 +9,17 @@ import unittest
 from unittest.mock import patch
 
 from tollkeeper import ASGIMiddleware, AsyncClient, Client, connection, waits
-from tollkeeper.answers import WAITING
-from tollkeeper.requests import ANSWER, CHECK, HEADER, RELEASE, RESUMED, WAIT
+from tollkeeper.answers import WAITING, Code
+from tollkeeper.requests import ANSWER, CHECK, HEADER, MAY_FORGET_ID, RELEASE, RESUMED, SESSION, WAIT
 
-from .mock import PATIENCE, Mock, answer_to, frame, until, with_permit
+from .mock import PATIENCE, Mock, answer_to, error, frame, until, with_permit
 from .test_vectors import IMAGE, PERMIT, vector
 
 TICKET = struct.pack("<Q", 77)
 PROVISIONAL = frame(CHECK | ANSWER, b"\2\3" + vector("answer_terse_allow")[18:] + TICKET, WAITING)
 READY = frame(WAIT | ANSWER, b"\1")
+# The offset of the request id in a CHECK with a deadline.
+REQUEST_ID = slice(41, 57)
 
 
 def is_resumed(request):
@@ -47,6 +49,25 @@ class Waits(unittest.IsolatedAsyncioTestCase):
 
     def farewells(self):
         return sum(request[16:] == TICKET + bytes(8) for request in self.mock.seen.get(WAIT, ()))
+
+    def script_checks(self, *answers):
+        remaining = iter(answers)
+        self.mock.script[CHECK], self.mock.script[WAIT] = lambda *_: next(remaining), lambda *_: READY
+
+    def sequences(self):
+        return [struct.unpack("<QQ", request[REQUEST_ID])[1] for request in self.mock.seen[CHECK]]
+
+    async def test_attempts_keep_the_request_id_after_an_unknown_outcome(self):
+        self.script_checks(PROVISIONAL, error(Code.UNKNOWN_OUTCOME), PROVISIONAL, PROVISIONAL, with_permit())
+        self.assertTrue(await self.check())
+        self.assertEqual(self.sequences(), [1, 2, 2, 2, 2])
+        self.assertFalse(any(HEADER.unpack_from(request)[2] & MAY_FORGET_ID for request in self.mock.seen[CHECK][2:]))
+        self.assertFalse(self.client._session.unanswered)
+
+    async def test_a_kept_request_id_that_the_server_has_forgotten_ends_the_wait(self):
+        self.script_checks(error(Code.UNKNOWN_OUTCOME), PROVISIONAL, error(Code.STALE_SEQUENCE), with_permit())
+        self.assertFalse(await self.check())
+        self.assertEqual((self.sequences(), self.mock.count(SESSION)), ([1, 1, 1], 1))
 
     async def test_a_cancelled_check_leaves_the_queue(self):
         check = self.check()

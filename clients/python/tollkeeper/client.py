@@ -394,17 +394,26 @@ class AsyncClient:
             self._log.decided()
         return result
 
-    async def _perform(self, api: str | None, request: Callable[[Any], Request[T]], *, patient: bool = False) -> T:
+    async def _perform(
+        self,
+        api: str | None,
+        request: Callable[[Any], Request[T]],
+        *,
+        patient: bool = False,
+        kept: _Tries | None = None,
+    ) -> T:
         """Sends a request. With an API, `request` gets its handle, which is prepared if it is new or stale.
 
-        A check with CAN_WAIT may raise `Queued`, and must then go on in a `Waiter`.
+        A check with CAN_WAIT may raise `Queued`, and must then go on in a `Waiter`, which passes
+        `Queued.kept` to the next attempt.
         """
         self._use_running_loop()
         if self._down and not patient:
             raise self._why_down()
         if self._fail_fast and self._waiting >= WAITING_MAX:
             raise Unavailable(f"no server decided the request: {WAITING_MAX} others are waiting")
-        tries = _Tries(time.monotonic() + self._timeout, patient, process=self._process)
+        tries = kept or _Tries(0.0, patient, process=self._process)
+        tries.ends_at, tries.is_spent = time.monotonic() + self._timeout, False
         in_flight, has_place = self._in_flight, False
         self._waiting += 1
         try:
@@ -421,15 +430,23 @@ class AsyncClient:
                         raise
                 if self._handles.get(api) is handle:
                     await self._prepare(api, _Tries(tries.ends_at, patient, process=tries.process))
+        except Queued as queued:
+            if tries.may_be_performed:
+                kept = queued.kept = tries
+            raise
         finally:
             if has_place:
                 in_flight.release()
             if in_flight is self._in_flight:
                 self._waiting -= 1
-            tries.has_ended = True
-            _drop_id(tries)
-            for answer in tries.late:
-                self._give_back(answer, tries)
+            if not kept:
+                self._end_tries(tries)
+
+    def _end_tries(self, tries: _Tries) -> None:
+        tries.has_ended = True
+        _drop_id(tries)
+        for answer in tries.late:
+            self._give_back(answer, tries)
 
     async def _prepare(self, api: str, tries: _Tries) -> None:
         self._handles[api] = await self._retry(requests.prepare(api), tries, None)
@@ -593,6 +610,7 @@ class AsyncClient:
         if api and handle and late and int.from_bytes(frame[_POLICY_VERSION], "little") != handle.policy_version:
             self._refresh(api)
         if request.flags & CAN_WAIT and _flags(frame) & WAITING and request.op == CHECK:
+            tries.may_be_performed = before
             raise Queued(connection, frame, result)
         return result
 

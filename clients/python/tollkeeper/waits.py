@@ -19,7 +19,7 @@ from .log import UNDECIDED
 from .requests import RESUMED, Request
 
 if TYPE_CHECKING:
-    from .client import AsyncClient
+    from .client import AsyncClient, _Tries
 
 # The server ends a wait after the limit's `delay`, which is at most 10 minutes.
 WAIT_SECONDS_MAX = 660.0
@@ -36,6 +36,9 @@ class Queued(Exception):
 
     def __init__(self, connection: Connection, frame: bytes, denial: Any = None) -> None:
         self.connection, self.ticket, self.denial = connection, frame[-_TICKET_BYTES:], denial
+        # Once a try has had an unknown outcome, all later attempts share its request id, and the waiter ends the tries.
+        # Until then a late permit is not released, because a retry would then be allowed without a permit.
+        self.kept: _Tries | None = None
 
     def leave(self) -> None:
         """Remove the check from the server's queue, so that the next waiter is not held up."""
@@ -73,7 +76,7 @@ class Waiter(Generic[T]):
                 if self._has_moved():
                     self._queued.leave()
                 try:
-                    decision = await client._perform(self._api, self._resumed_request)
+                    decision = await client._perform(self._api, self._resumed_request, kept=self._queued.kept)
                 except Queued as queued:
                     if queued.connection is not self._queued.connection:
                         self._queued.leave()
@@ -87,6 +90,8 @@ class Waiter(Generic[T]):
         finally:
             self.has_ended = True
             waiters.discard(self)
+            if self._queued.kept:
+                client._end_tries(self._queued.kept)
             if not self.has_decision or self._has_moved():
                 self._queued.leave()
         denial: T = self._queued.denial

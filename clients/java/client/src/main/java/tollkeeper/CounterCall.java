@@ -47,8 +47,26 @@ abstract class CounterCall<T> extends Call<T> {
     return false;
   }
 
+  /** Returns whether a later call takes over the key, which therefore stays in use. */
+  boolean passesKeyOn() {
+    return false;
+  }
+
+  /** Returns whether a key in doubt may be replaced on a server with different counters. */
+  boolean mayReplaceKey() {
+    return op != Protocol.ADJUST;
+  }
+
   final boolean mayBeCharged() {
     return instanceInDoubt != null;
+  }
+
+  /** Takes over the key that an ended call has kept, if any, and the doubt about its outcome. */
+  final void inheritKey(CounterCall<?> previous) {
+    key = previous.key;
+    hasSentKey = previous.hasSentKey;
+    instanceInDoubt = previous.instanceInDoubt;
+    previous.key = null;
   }
 
   @Override
@@ -89,7 +107,9 @@ abstract class CounterCall<T> extends Call<T> {
 
   @Override
   final void cleanUp() {
-    freeKey();
+    if (!passesKeyOn()) {
+      freeKey();
+    }
   }
 
   private Handle currentHandle() {
@@ -189,16 +209,15 @@ abstract class CounterCall<T> extends Call<T> {
       throw TollkeeperException.invalid("another request has used the id: " + error.getMessage());
     }
     cluster.sessions.forget(key.session());
-    // A new key could charge twice. Use one only on a server with different counters, and never
-    // for an adjustment.
+    // A new key could charge twice. Use one only on a server with different counters.
     String instance = attempt.connection.greeting().instance();
-    if (mayBeCharged() && (instance.equals(instanceInDoubt) || op == Protocol.ADJUST)) {
+    if (mayBeCharged() && (instance.equals(instanceInDoubt) || !mayReplaceKey())) {
       throw TollkeeperException.inDoubt(error);
     }
     freeKey();
   }
 
-  private void freeKey() {
+  final void freeKey() {
     if (key != null) {
       key.free();
       key = null;

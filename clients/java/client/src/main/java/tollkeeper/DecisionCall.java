@@ -14,22 +14,27 @@ final class DecisionCall extends CounterCall<Decision> {
   Connection decidedOn;
 
   private final Requests.Encoder encoder;
+  private final PermitWait wait;
   private final boolean isResumed;
 
   /** When the result arrived, if the result is a provisional denial. */
   private long queuedAt;
 
-  private DecisionCall(Cluster cluster, Api api, int op, Requests.Encoder encoder) {
+  private DecisionCall(
+      Cluster cluster, Api api, int op, Requests.Encoder encoder, PermitWait wait) {
     super(cluster, api, api == null ? Mode.EXACT_FAIL_FAST : Mode.LOCAL_FALLBACK, op, encoder);
     this.encoder = encoder;
+    this.wait = wait;
     isResumed = false;
   }
 
   /** Creates a further attempt of a check that has waited for a permit. */
-  DecisionCall(DecisionCall first, long ticket) {
-    super(first.cluster, first.api, Mode.EXACT, first.op, Requests.resume(first.encoder, ticket));
-    encoder = first.encoder;
+  DecisionCall(DecisionCall last, long ticket) {
+    super(last.cluster, last.api, Mode.EXACT, last.op, Requests.resume(last.encoder, ticket));
+    encoder = last.encoder;
+    wait = last.wait;
     isResumed = true;
+    inheritKey(last);
   }
 
   /** Starts a call from any thread. The API is null for an inline limit. */
@@ -41,7 +46,7 @@ final class DecisionCall extends CounterCall<Decision> {
   /** Starts a call that continues with the wait after a provisional denial, unless that is null. */
   static CompletableFuture<Decision> submit(
       Cluster cluster, Api api, int op, Requests.Encoder encoder, PermitWait wait) {
-    DecisionCall call = new DecisionCall(cluster, api, op, encoder);
+    DecisionCall call = new DecisionCall(cluster, api, op, encoder, wait);
     boolean isObserved = op != Protocol.PEEK && cluster.listener != null;
     long startedAt = isObserved ? System.nanoTime() : 0;
     CompletableFuture<Decision> decided =
@@ -61,6 +66,17 @@ final class DecisionCall extends CounterCall<Decision> {
   @Override
   boolean hasDeadline() {
     return true;
+  }
+
+  /** After an unknown outcome, a new key could charge twice, even though the retry was denied. */
+  @Override
+  boolean passesKeyOn() {
+    return wait != null && place != null && mayBeCharged();
+  }
+
+  @Override
+  boolean mayReplaceKey() {
+    return !isResumed;
   }
 
   /** Returns null if a standalone server fails open for a resumed check, which is no decision. */
@@ -106,12 +122,18 @@ final class DecisionCall extends CounterCall<Decision> {
         late.summary().has(Protocol.WAITING)
             ? new PermitWait.Place(attempt.node, attempt.connection, Responses.ticket(response))
             : null;
-    // Wait for the call to end, because a retry may return the same permit, reservation or place.
+    // Wait for the key's last use, because a retry may return the same permit or reservation.
+    result
+        .thenCompose(unused -> passesKeyOn() ? wait.result : result)
+        .whenComplete(
+            (kept, failure) -> {
+              if (kept == null || !Objects.equals(kept.leaseId(), late.leaseId())) {
+                late.close();
+              }
+            });
+    // A retry may also return the same place.
     result.whenComplete(
         (kept, failure) -> {
-          if (kept == null || !Objects.equals(kept.leaseId(), late.leaseId())) {
-            late.close();
-          }
           if (latePlace != null && !latePlace.equals(place)) {
             cluster.loop.execute(latePlace::leave);
           }

@@ -28,9 +28,14 @@ final class PermitWait {
     }
   }
 
+  /** The outcome of the wait. It never completes for a check that does not wait. */
+  final CompletableFuture<Decision> result = new CompletableFuture<>();
+
   private final Cluster cluster;
-  private CompletableFuture<Decision> result;
-  private DecisionCall first;
+
+  /** The latest call that has ended. It holds the key between attempts, if the key is in doubt. */
+  private DecisionCall last;
+
   private Place place;
   private long endsAt;
   private boolean isReady;
@@ -75,8 +80,7 @@ final class PermitWait {
 
   /** Continues a check whose first attempt got a provisional denial, and returns the decision. */
   CompletableFuture<Decision> start(DecisionCall call, Decision provisional) {
-    result = new CompletableFuture<>();
-    first = call;
+    last = call;
     place = call.place;
     endsAt = System.nanoTime() + WAIT_NANOS_MAX;
     denial = provisional;
@@ -142,14 +146,16 @@ final class PermitWait {
 
   private void resume() {
     if (mayContinue()) {
-      DecisionCall call = new DecisionCall(first, place.ticket());
+      DecisionCall call = new DecisionCall(last, place.ticket());
       cluster.submit(call).whenComplete((decision, failure) -> onResumed(call, decision, failure));
     }
   }
 
   private void onResumed(DecisionCall call, Decision decision, Throwable failure) {
+    last = call;
     if (result.isDone()) {
       // The caller has left during this attempt.
+      call.freeKey();
       if (call.place != null) {
         call.place.leave();
       } else if (decision != null) {
@@ -161,7 +167,7 @@ final class PermitWait {
       if (!cluster.isClosed()) {
         String reason =
             failure == null ? "the server failed open" : Futures.unwrap(failure).getMessage();
-        cluster.warnings.warn(Warnings.Topic.DENIED, first.api.name + ": " + reason);
+        cluster.warnings.warn(Warnings.Topic.DENIED, call.api.name + ": " + reason);
       }
       giveUp();
       return;
@@ -182,6 +188,7 @@ final class PermitWait {
   }
 
   private void finish(Decision decision) {
+    last.freeKey();
     cluster.permitWaits.remove(this);
     result.complete(decision);
   }
