@@ -51,6 +51,8 @@ pub struct CheckArgs {
     pub(super) id: Option<RequestId>,
     /// `Some` once the check is waiting for a permit.
     pub(super) ticket: Option<Ticket>,
+    /// The id of an earlier attempt of this waiting check, whose outcome is unknown.
+    pub(super) kept_id: Option<RequestId>,
     pub(super) deadline: Option<Duration>,
     at_least: Amounts,
     pub(super) lease: Option<Duration>,

@@ -43,6 +43,7 @@ use drain::Drain;
 use id_allocator::{IdAllocator, IdGuard, NextId};
 use leader::LeaderPreference;
 use outage::OutageState;
+pub(super) use resume::Doubt;
 
 /// Evaluates `$call` on one node after another, until the outcome is final or time runs out.
 ///
@@ -285,7 +286,12 @@ impl Cluster {
     ) -> Result<AttemptAnswer, ClientError> {
         let call =
             |node, args, decision_request| self.attempt_at(node, handle, args, decision_request);
-        self.exact_or_fallback(args, decision_request, call).await
+        let on_doubt = |attempt: &mut AttemptAnswer, id| {
+            if let Some(waiter) = &mut attempt.waiter {
+                waiter.doubt = Some(Box::new(Doubt::new(self.clone(), id)));
+            }
+        };
+        self.exact_or_fallback(args, decision_request, call, on_doubt).await
     }
 
     /// Makes one attempt on `node`.

@@ -4,12 +4,14 @@
 //! a provisional denial, the client sends `WAIT` until the node says to try again. A waiting check
 //! never fails open: if an attempt gets no decision, the latest provisional denial is the result.
 
+use alloc::boxed::Box;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
+use super::cluster::Doubt;
 use super::connection::Command;
 use super::{Answer, CheckArgs, Client, ClientError, Cluster, Description};
 use crate::framing::{Message, next_frame};
@@ -31,6 +33,12 @@ pub(super) struct AttemptAnswer {
     pub(super) waiter: Option<Waiter>,
 }
 
+impl AttemptAnswer {
+    pub(super) fn doubt_mut(&mut self) -> Option<&mut Doubt> {
+        self.waiter.as_mut()?.doubt.as_deref_mut()
+    }
+}
+
 /// A check's place in a node's queue for permits. Dropping the waiter leaves the queue.
 pub(super) struct Waiter {
     node: Client,
@@ -38,11 +46,13 @@ pub(super) struct Waiter {
     /// The description that the check's slot indexes refer to.
     written_for: Arc<Description>,
     is_queued: bool,
+    /// `Some` if the provisional denial was the response to a retry after an unknown outcome.
+    pub(super) doubt: Option<Box<Doubt>>,
 }
 
 impl Waiter {
     pub(super) fn new(node: Client, ticket: Ticket, written_for: Arc<Description>) -> Self {
-        Self { node, ticket, written_for, is_queued: true }
+        Self { node, ticket, written_for, is_queued: true, doubt: None }
     }
 
     /// Waits for a permit, and returns the check's decision with the guard of its attempt.
@@ -62,8 +72,14 @@ impl Waiter {
         let timeout = self.wait_timeout(cluster, &args);
         let mut next_wait_at = Instant::now();
         let gives_up_at = next_wait_at + WAIT_MAX;
+        // At most one per attempt, so `WAIT_MAX` and `WAIT_INTERVAL_MIN` bound the length.
+        let mut doubts = Vec::new();
 
         while next_wait_at < gives_up_at {
+            if let Some(doubt) = self.doubt.take() {
+                args.kept_id = Some(doubt.id);
+                doubts.push(*doubt);
+            }
             if Instant::now() < next_wait_at {
                 sleep_until(next_wait_at).await;
             }
@@ -92,6 +108,13 @@ impl Waiter {
                 None if answer.failed_open && answer.provenance.log_index == 0 => break,
                 None => {
                     self.is_queued &= !self.is_at_preferred_node(cluster);
+                    if answer.permit.is_some() {
+                        for keep_permit in
+                            doubts.iter_mut().filter_map(|doubt| doubt.keep_permit.take())
+                        {
+                            let _ = keep_permit.send(());
+                        }
+                    }
                     return (answer, guard);
                 }
             }

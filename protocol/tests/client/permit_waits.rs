@@ -16,10 +16,14 @@ impl ReceivedRequest {
     }
 
     fn sequence(&self) -> u64 {
+        self.id().sequence
+    }
+
+    fn id(&self) -> RequestId {
         let mut message = self.message();
         Ticket::take(&mut message, Flags::RESUMED);
         let Ok(Request::Check(check)) = Request::decode(&message) else { panic!("not a check") };
-        check.id.unwrap().sequence
+        check.id.unwrap()
     }
 }
 
@@ -213,6 +217,78 @@ async fn a_cluster_resumes_with_a_new_sequence_and_releases_a_permit_that_nobody
     peer.expect_leave(5).await;
     peer.answer(&retry, &granted()).await;
     assert_eq!(peer.next().await.unwrap().op, Op::RELEASE);
+}
+
+#[tokio::test]
+async fn a_check_keeps_its_id_after_an_unknown_outcome() {
+    for last in [granted(), refusal(Code::StaleSequence), refusal(Code::UnknownSession)] {
+        let (cluster, handle, mut peer) = cluster_with_peer().await;
+        let args = args();
+        let (answer, ()) = tokio::join!(cluster.check(&handle, &args), async {
+            peer.open_session(100).await;
+            let first = peer.expect_check(None).await;
+            peer.answer(&first, &refusal(Code::UnknownOutcome)).await;
+            let mut wait = peer.enqueue(5).await;
+
+            // Other calls move to a new session instead of pushing the id out of its window of 4.
+            for expected in [(100, 2), (100, 3), (100, 4), (101, 1)] {
+                let (other, ()) = tokio::join!(cluster.check(&handle, &args), async {
+                    if expected == (101, 1) {
+                        peer.open_session(101).await;
+                    }
+                    let (session, sequence, _) = peer.decide(&terse(7)).await;
+                    assert_eq!((session, sequence), expected);
+                });
+                assert!(other.unwrap().is_allowed());
+            }
+
+            for is_last in [false, true] {
+                peer.answer_wait(&wait, true).await;
+                let attempt = peer.expect_check(Some(5)).await;
+                assert_eq!(attempt.id(), first.id());
+                assert!(!attempt.flags.contains(Flags::MAY_FORGET_ID));
+                if is_last {
+                    peer.answer(&attempt, &last).await;
+                } else {
+                    peer.deny_provisionally(&attempt, 5).await;
+                    wait = peer.expect_wait(5).await;
+                }
+            }
+        });
+        let answer = answer.unwrap();
+        assert_eq!(answer.is_allowed(), matches!(last, Response::Check(_)));
+        assert!(answer.unavailable.is_none());
+    }
+}
+
+#[tokio::test]
+async fn a_late_permit_is_released_only_if_the_wait_ends_without_it() {
+    for is_granted in [true, false] {
+        let (cluster, handle, mut peer) = cluster_with_peer().await;
+        let args = args().deadline(Duration::from_secs(1));
+        let (answer, ()) = tokio::join!(cluster.check(&handle, &args), async {
+            peer.open_session(100).await;
+            let wait = peer.enqueue(5).await;
+            peer.answer_wait(&wait, true).await;
+            let stalled = peer.expect_check(Some(5)).await;
+            let retry = peer.expect_check(Some(5)).await;
+            peer.deny_provisionally(&retry, 5).await;
+            let wait = peer.expect_wait(5).await;
+            peer.answer(&stalled, &granted()).await;
+            peer.answer_wait(&wait, true).await;
+
+            let attempt = peer.expect_check(Some(5)).await;
+            assert_eq!(attempt.id(), stalled.id());
+            let response = if is_granted { granted() } else { Response::Check(DENY.into()) };
+            peer.answer(&attempt, &response).await;
+        });
+        assert_eq!(answer.unwrap().is_allowed(), is_granted);
+        drop(cluster);
+        assert_eq!(
+            peer.next().await.map(|request| request.op),
+            (!is_granted).then_some(Op::RELEASE)
+        );
+    }
 }
 
 #[tokio::test]

@@ -18,6 +18,10 @@ use crate::request::RequestId;
 /// requests.
 const SESSIONS_MAX: usize = 16;
 
+/// The maximum number of sessions that hold their windows for waiting checks. A wait can take
+/// minutes, so the other sessions must remain available to other calls.
+const PINNED_SESSIONS_MAX: usize = SESSIONS_MAX / 2;
+
 #[derive(Debug, Default)]
 pub(super) struct IdAllocator {
     sessions: Mutex<Vec<TrackedSession>>,
@@ -29,6 +33,8 @@ struct TrackedSession {
     session: Session,
     /// The sequence numbers of unfinished calls, which may still be retried.
     in_flight: BTreeSet<u64>,
+    /// The sequence numbers that waiting checks keep between their attempts.
+    pinned: BTreeSet<u64>,
     used_at: Instant,
     /// When the session was opened, or last issued a key that the server must record.
     kept_alive_at: Instant,
@@ -41,10 +47,15 @@ struct IssuedId {
 }
 
 impl TrackedSession {
+    /// Returns the lowest sequence number that may be sent again.
+    fn lowest_in_use(&self) -> Option<u64> {
+        self.in_flight.first().into_iter().chain(self.pinned.first()).min().copied()
+    }
+
     /// Returns `None` if the session's window is full.
     fn next_id(&mut self) -> Option<IssuedId> {
         let window = u64::from(self.session.window());
-        let lowest = self.in_flight.first().copied();
+        let lowest = self.lowest_in_use();
         if lowest.is_some_and(|lowest| self.session.last_sequence() + 1 >= lowest + window) {
             return None;
         }
@@ -64,7 +75,7 @@ impl TrackedSession {
 
     /// Returns whether the session has been idle for so long that the server may soon expire it.
     fn is_stale(&self) -> bool {
-        self.in_flight.is_empty() && self.used_at.elapsed() > self.session.idle() / 2
+        self.lowest_in_use().is_none() && self.used_at.elapsed() > self.session.idle() / 2
     }
 }
 
@@ -123,9 +134,34 @@ impl IdAllocator {
     }
 
     pub(super) fn add_session(&self, session: Session) {
-        let in_flight = BTreeSet::new();
+        let (in_flight, pinned) = (BTreeSet::new(), BTreeSet::new());
         let now = Instant::now();
-        self.lock().push(TrackedSession { session, in_flight, used_at: now, kept_alive_at: now });
+        self.lock().push(TrackedSession {
+            session,
+            in_flight,
+            pinned,
+            used_at: now,
+            kept_alive_at: now,
+        });
+    }
+
+    /// Keeps `id` inside its session's window until [`unpin`](Self::unpin), if that session is one
+    /// of the oldest `PINNED_SESSIONS_MAX`. Otherwise the server may forget the id.
+    pub(super) fn pin(&self, id: RequestId) {
+        let mut sessions = self.lock();
+        let mut oldest = sessions.iter_mut().take(PINNED_SESSIONS_MAX);
+        if let Some(tracked) = oldest.find(|tracked| tracked.session.number() == id.session) {
+            tracked.pinned.insert(id.sequence);
+        }
+    }
+
+    pub(super) fn unpin(&self, id: RequestId) {
+        for tracked in
+            self.lock().iter_mut().filter(|tracked| tracked.session.number() == id.session)
+        {
+            tracked.pinned.remove(&id.sequence);
+        }
+        self.freed.notify_one();
     }
 
     /// Returns a future that completes when a key is freed, even if that happens before the first
@@ -163,5 +199,26 @@ mod tests {
         assert_eq!([next_id(), next_id()], [(1, true), (2, true)]);
         id_allocator.lock()[0].kept_alive_at -= idle / 4;
         assert_eq!([next_id(), next_id()], [(3, false), (4, true)]);
+    }
+
+    #[test]
+    fn pinned_ids_leave_sessions_for_other_calls() {
+        let ids = IdAllocator::default();
+        for _ in 0..10 * SESSIONS_MAX {
+            match ids.try_acquire() {
+                NextId::Id(guard) => ids.pin(guard.id()),
+                NextId::NeedsSession => {
+                    let session = ids.lock().len() as u64;
+                    let answer = SessionAnswer { session, window: 4, idle_nanos: 1 << 50 };
+                    ids.add_session(Session::new(&answer));
+                }
+                NextId::Full => panic!("other calls would stall"),
+            }
+        }
+        assert_eq!(ids.lock().len(), PINNED_SESSIONS_MAX + 1);
+
+        ids.unpin(RequestId { session: 0, sequence: 1 });
+        let NextId::Id(guard) = ids.try_acquire() else { panic!("an id is free") };
+        assert_eq!(guard.id(), RequestId { session: 0, sequence: 5 });
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{Cluster, IdGuard, Inner, is_retryable};
 use crate::client::{CheckArgs, Client, ClientError, DecisionRequest};
-use crate::request::Intent;
+use crate::request::{Intent, RequestId};
 use crate::status::Code;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,32 +47,38 @@ impl Cluster {
     /// fallback. A check that is waiting for a permit makes no last attempt.
     ///
     /// An idempotency key in `args` goes with every attempt, because an earlier call with that key
-    /// may have been charged. Without one, the call allocates its own.
+    /// may have been charged. Without one, the call allocates its own, unless it has a kept
+    /// id. If a response follows an attempt with an unknown outcome, `on_doubt` gets that response
+    /// and the allocated or kept id.
     pub(super) async fn exact_or_fallback<'c, T, F: Future<Output = Result<T, ClientError>>>(
         &'c self,
         args: &CheckArgs,
         mut decision_request: DecisionRequest,
         call: impl Fn(&'c Client, CheckArgs, DecisionRequest) -> F,
+        on_doubt: impl FnOnce(&mut T, RequestId),
     ) -> Result<T, ClientError> {
         let deadline = args.deadline.unwrap_or(self.0.deadline);
         let until = Instant::now() + deadline;
         let last_attempt_budget = args.ticket.is_none().then(|| deadline / LAST_ATTEMPT_DIVISOR);
         let mut attempts = self.attempts(until).with_last_attempt(last_attempt_budget);
         let is_peek = matches!(decision_request, DecisionRequest::Check(Intent::Peek));
-        let caller_id = args.id.filter(|_| !is_peek);
-        let needs_id = !is_peek && caller_id.is_none();
+        let given_id = args.id.or(args.kept_id).filter(|_| !is_peek);
+        let needs_id = !is_peek && given_id.is_none();
         let mut id_guard = None;
+        if args.kept_id.is_some() {
+            decision_request = decision_request.for_retry();
+        }
 
-        loop {
+        let mut response = loop {
             let id = id_guard.as_ref().map(IdGuard::id);
             let outcome = if let Some(node) = attempts.last_attempt_node() {
                 let after = attempts.remaining();
-                let id = caller_id.or(id.filter(|_| attempts.may_have_charged));
+                let id = given_id.or(id.filter(|_| attempts.may_have_charged));
                 let last = args.clone().for_last_attempt(id).deadline(after);
                 let outcome =
                     timeout(after, call(&self.0.nodes[node], last, decision_request.for_retry()));
                 let outcome = outcome.await.unwrap_or(Err(ClientError::TimedOut { after }));
-                let Err(error) = &outcome else { return outcome };
+                let Err(error) = &outcome else { break outcome };
                 if !is_retryable(error) || cannot_decide(error) {
                     return outcome;
                 }
@@ -99,7 +105,7 @@ impl Cluster {
                     let again = decision_request.for_retry();
                     let decision_request = core::mem::replace(&mut decision_request, again);
                     let mut args = args.clone().deadline(within);
-                    args.id = caller_id.or(id);
+                    args.id = given_id.or(id);
                     call(node, args, decision_request)
                 })
             };
@@ -112,9 +118,15 @@ impl Cluster {
             let is_last_attempt_due =
                 outcome.as_ref().is_err_and(is_retryable) && attempts.last_attempt_node().is_some();
             if !is_last_attempt_due {
-                return outcome;
+                break outcome;
             }
+        }?;
+
+        let id = args.kept_id.or(id_guard.as_ref().map(IdGuard::id));
+        if let Some(id) = id.filter(|_| attempts.may_have_charged) {
+            on_doubt(&mut response, id);
         }
+        Ok(response)
     }
 
     fn lock_outage(&self) -> MutexGuard<'_, OutageState> {

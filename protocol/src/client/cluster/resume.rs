@@ -11,6 +11,30 @@ use super::Cluster;
 use crate::client::{
     Answer, AttemptAnswer, CheckArgs, Client, ClientError, DecisionRequest, Handle, decode_answer,
 };
+use crate::request::RequestId;
+
+/// An attempt that may have been charged, although its retry got a provisional denial. All later
+/// attempts must use its id, which stays pinned until this value is dropped.
+pub(in crate::client) struct Doubt {
+    cluster: Cluster,
+    pub(in crate::client) id: RequestId,
+    /// If dropped unused, releases the permit in a late response to the attempt. That must not
+    /// happen during the wait, because a later attempt would get the same permit.
+    pub(in crate::client) keep_permit: Option<oneshot::Sender<()>>,
+}
+
+impl Doubt {
+    pub(super) fn new(cluster: Cluster, id: RequestId) -> Self {
+        cluster.0.ids.pin(id);
+        Self { cluster, id, keep_permit: None }
+    }
+}
+
+impl Drop for Doubt {
+    fn drop(&mut self) {
+        self.cluster.0.ids.unpin(self.id);
+    }
+}
 
 impl Cluster {
     /// Returns the time after which a call with `deadline` moves on to the next node.
@@ -42,9 +66,11 @@ impl Cluster {
             tokio::spawn(self.clone().release_unless_kept(is_kept, copies));
         }
 
-        let attempt = self.request_decision(handle, &args, decision_request).await?;
+        let mut attempt = self.request_decision(handle, &args, decision_request).await?;
         if attempt.answer.permit.is_some() {
             let _ = keep_permit.send(());
+        } else if let Some(doubt) = attempt.doubt_mut() {
+            doubt.keep_permit = Some(keep_permit);
         }
         Ok(attempt)
     }

@@ -66,7 +66,7 @@ impl Cluster {
         let call = |node: &'c Client, args: CheckArgs, _| async move {
             node.report(handle, &args, args.id).await
         };
-        self.exact_or_fallback(args, DecisionRequest::Check(Intent::Charge), call).await
+        self.exact_or_fallback(args, DecisionRequest::Check(Intent::Charge), call, |_, _| ()).await
     }
 
     /// Queues a release before returning, so that later checks find the permit free. The future

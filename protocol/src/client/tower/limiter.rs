@@ -11,7 +11,7 @@ use std::io;
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use super::builder::{SettingsError, is_disabled};
@@ -215,7 +215,7 @@ async fn decide_guarded(
     let call_timeout =
         if has_short_deadline { CallTimeout::Hasty } else { CallTimeout::WholeTimeout };
     let decide = state.decide(&mut args, decision_request);
-    let outcome = state.health.call(state.cluster(), call_timeout, decide).await;
+    let mut outcome = state.health.call(state.cluster(), call_timeout, decide).await;
     args.copies = None;
 
     let is_permit_wanted = outcome.as_ref().is_ok_and(|AttemptAnswer { answer, waiter }| {
@@ -225,7 +225,11 @@ async fn decide_guarded(
     });
     let are_attempts_over = copies.is_closed() && copies.is_empty();
     if !are_attempts_over && !is_permit_wanted {
-        tokio::spawn(release_abandoned(state.clone(), copies));
+        let (keep_permit, is_kept) = oneshot::channel();
+        if let Some(doubt) = outcome.as_mut().ok().and_then(AttemptAnswer::doubt_mut) {
+            doubt.keep_permit = Some(keep_permit);
+        }
+        tokio::spawn(release_abandoned(state.clone(), is_kept, copies));
     }
     let AttemptAnswer { answer, waiter } = outcome?;
     let waiting = waiter.map(|waiter| Box::new((waiter, args)));
@@ -239,8 +243,16 @@ fn guard_answer(state: Arc<LimiterState>, answer: Answer, named: &[String]) -> G
     GuardedAnswer { answer, permit, reservation, waiting: None }
 }
 
-/// Releases the permits and reservations in responses that arrive after their call has ended.
-async fn release_abandoned(state: Arc<LimiterState>, mut copies: mpsc::Receiver<Bytes>) {
+/// Releases the permits and reservations in responses that arrive after their call has ended,
+/// unless `is_kept` reports that a later attempt got the same permit.
+async fn release_abandoned(
+    state: Arc<LimiterState>,
+    is_kept: oneshot::Receiver<()>,
+    mut copies: mpsc::Receiver<Bytes>,
+) {
+    if is_kept.await.is_ok() {
+        return;
+    }
     while let Some(frame) = copies.recv().await {
         if let Ok(answer) = decode_answer(&frame, None) {
             drop(guard_answer(state.clone(), answer, &[]));
