@@ -387,7 +387,7 @@ fn parking_advice(limit: &str, parking_failure: ParkingFailure) -> String {
             "the node already holds the maximum number of delayed responses for this key or its API"
         }
         ParkingFailure::GatewayTimeout => {
-            "the gateway is not known to wait that long: raise --http-hold, or Envoy's timeout"
+            "the caller is not known to wait that long: raise --http-hold, or Envoy's timeout"
         }
     };
     format!("limit `{limit}` denies requests that its `delay` would let wait, because {reason}")

@@ -245,7 +245,7 @@ impl Place {
 
 impl PermitWaiter {
     /// Queues a check that has had a provisional denial, in the place of `previous` if there is one.
-    /// The whole wait takes at most `max_wait`, and the shortest `delay` of the check's limits.
+    /// The whole wait takes at most `max_wait`, and the shortest `delay` of the limits that denied it.
     ///
     /// Returns `None` if the check cannot wait. Its next attempt must then be the last.
     pub fn enqueue(
@@ -257,13 +257,14 @@ impl PermitWaiter {
     ) -> Option<Self> {
         let (mut charges, mut blocked_by, mut max_wait) = (Vec::<Charge>::new(), vec![], max_wait);
         for (position, charge, delay) in item.awaitable_charges(loaded) {
-            max_wait = max_wait.min(delay);
             match charges.iter_mut().find(|known| known.key == charge.key) {
                 Some(known) => known.cost = known.cost.saturating_add(charge.cost),
                 None => charges.push(*charge),
             }
-            let is_full = item.readings().get(position).is_some_and(|reading| !reading.fits);
-            blocked_by.extend(is_full.then_some(charge.key));
+            if item.readings().get(position).is_some_and(|reading| !reading.fits) {
+                blocked_by.push(charge.key);
+                max_wait = max_wait.min(delay);
+            }
         }
         let may_wait = item.next_attempt() == Some(NextAttempt::WhenPermitIsFree);
 

@@ -170,6 +170,21 @@ async fn a_wait_ends_at_the_delay_or_when_the_caller_gives_up() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_delay_of_a_limit_with_room_does_not_end_a_wait() {
+    let limits = "own = { per = ['team'], concurrent = 1, lease = '2min', delay = '1s' }\n\
+                  all = { concurrent = 1, lease = '2min', delay = '3s' }";
+    for node in nodes(limits) {
+        node.acquire(CHECK).await;
+        for (team, expected) in [("other", 3000), (CHECK.team, 1000)] {
+            let waited = Stopwatch::start();
+            assert_eq!(node.start(Check { team, ..CHECK }).await.await.unwrap(), None);
+            let waited = waited.elapsed().as_millis();
+            assert!(waited.abs_diff(expected) < 100, "{team}: {waited}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn waiters_add_no_log_entries() {
     let node = Node::new(SLOTS, true);
     node.acquire(Check { cost: 2, ..CHECK }).await;
