@@ -134,6 +134,8 @@ async def measure_nginx(leader: Node, seconds: float) -> None:
         for port, free in (7443, leader.ports["http"]), (7480, ports["nginx"]), (7481, ports["app"]):
             config = config.replace(f":{port};", f":{free};")
         (leader.directory / "nginx.conf").write_text(config)
+        # As root, nginx runs its workers as another user.
+        leader.directory.chmod(0o755)
         command = ["nginx", "-p", str(leader.directory), "-c", "nginx.conf", "-e", "stderr", "-g", "daemon off;"]
         nginx = await asyncio.create_subprocess_exec(*command)
         try:
@@ -147,7 +149,7 @@ async def measure_nginx(leader: Node, seconds: float) -> None:
 def count_sessions(node: Node) -> int:
     name = f"backup-{time.monotonic_ns()}"
     node.run("backup", name)
-    return int(node.json(f"snapshot inspect {name}")[0]["sessions"])
+    return int(node.json(f"snapshot inspect {name}")["sessions"])
 
 
 async def measure_other_checks(leader: Node, seconds: float) -> None:
