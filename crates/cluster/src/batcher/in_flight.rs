@@ -1,10 +1,10 @@
 //! Limits the entries that a leader has proposed but not yet applied. No I/O.
 //!
-//! Each entry has a high fixed cost, so nearby nodes keep only three in flight, and entries grow
-//! with the load. Between zones, three entries would be proposed in a burst, and a check would then
-//! wait most of a round trip for the next. So the leader proposes further entries at even intervals,
-//! and their number follows the round-trip time. With 70 ms between the nodes, a busy leader
-//! proposes an entry every 9 ms.
+//! Each entry has a high fixed cost, so nearby nodes keep only three in flight, or one under heavy
+//! load, and entries grow with the load. Between zones, three entries would be proposed in a burst,
+//! and a check would then wait most of a round trip for the next. So the leader proposes further
+//! entries at even intervals, and their number follows the round-trip time. With 70 ms between the
+//! nodes, a busy leader proposes an entry every 9 ms.
 //!
 //! An operator's change needs an entry of its own. Changes have a separate limit, so a burst of
 //! changes does not use up the entries for checks, nor a flood of checks those for changes.
@@ -13,9 +13,16 @@
 
 use crate::formats::entry::{Action, COMMANDS_PER_ENTRY, ProposedBatch};
 
-/// This many entries may always be in flight. Two are enough to keep a disk and a local network
+/// This many small entries may always be in flight. Two are enough to keep a disk and a local network
 /// busy.
 const ENTRIES_MIN: usize = 3;
+
+/// Between nearby nodes, the next entry waits while this many commands are in flight. The load is then
+/// so high that saving CPU time matters more than overlapping the entries.
+const BUSY_COMMANDS_MIN: usize = 256;
+
+/// Nodes are nearby if a round trip takes less than this.
+const NEARBY_NANOS_MAX: u64 = 1_000_000;
 
 /// The maximum number of entries in flight, not counting changes.
 pub(super) const ENTRIES_MAX: usize = 2 * ENTRIES_PER_ROUND_TRIP as usize;
@@ -105,6 +112,9 @@ impl InFlightEntries {
     /// Returns the earliest time for the next entry other than a change, or `None` if an entry in
     /// flight must be applied first. `round_trip` is that to a quorum.
     pub(super) fn next_entry_at(&self, round_trip: u64) -> Option<u64> {
+        if round_trip < NEARBY_NANOS_MAX && self.commands >= BUSY_COMMANDS_MIN {
+            return None;
+        }
         if self.entries < ENTRIES_MIN {
             return Some(0);
         }
@@ -153,6 +163,13 @@ mod tests {
         assert_eq!(saturate(MILLI / 5, 1).0, 3);
         assert_eq!(saturate(MILLI, 1).0, 3);
         assert_eq!(saturate(70 * MILLI, COMMANDS_PER_ENTRY).0, 3);
+    }
+
+    #[test]
+    fn only_nearby_nodes_keep_one_large_entry_in_flight() {
+        assert_eq!(saturate(MILLI / 5, BUSY_COMMANDS_MIN).0, 1);
+        assert_eq!(saturate(MILLI / 5, BUSY_COMMANDS_MIN / 4).0, 3);
+        assert!(saturate(2 * MILLI, BUSY_COMMANDS_MIN).0 >= 3);
     }
 
     #[test]
