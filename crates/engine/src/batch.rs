@@ -52,8 +52,8 @@ pub struct CommandBatch {
     pub steps: Vec<Step>,
     /// The bytes of store commands and totals events.
     pub payload: Vec<u8>,
-    /// Whether the sender needs the outcomes however late they arrive, because a bill depends on
-    /// them. Not replicated.
+    /// Whether the sender needs the outcomes however late they arrive, because a bill or a refund
+    /// depends on them. Not replicated.
     pub wants_late_outcomes: bool,
 }
 

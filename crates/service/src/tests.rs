@@ -114,6 +114,13 @@ impl Log {
         self.state.lock().unwrap().waiting.iter_mut().for_each(|waiting| waiting.reply = None);
     }
 
+    /// Like [`Log::lose_replies`], for the batches that do not want late outcomes.
+    pub fn time_out(&self) {
+        for waiting in &mut self.state.lock().unwrap().waiting {
+            waiting.reply.take_if(|_| !waiting.batch.wants_late_outcomes);
+        }
+    }
+
     /// Applies the waiting batches. Later batches are applied immediately.
     pub fn resume(&self) {
         let mut state = self.state.lock().unwrap();

@@ -10,6 +10,7 @@
 //! If a caller is about to time out, the node falls back without waiting for the log (see
 //! `reconciliation.rs`). A batch that changes [totals](tollkeeper_engine::billing::totals) sets
 //! `wants_late_outcomes`: the node awaits its outcomes even after the callers have their responses.
+//! So does a batch with a waiting check, whose next attempt would otherwise charge it again.
 
 use core::pin::Pin;
 use core::task::{Context, Poll};
@@ -36,7 +37,7 @@ use super::denial_shortcut::EarlierReads;
 use super::error::CheckError;
 use super::reconciliation::InFlightFallbacks;
 use super::relay::RelayPoller;
-use super::request::{ItemStage, Operation, Owner, RefusedItem, Requests, ServiceView};
+use super::request::{ItemStage, ItemView, Operation, Owner, RefusedItem, Requests, ServiceView};
 
 /// The maximum number of attempts for a batch that keeps going stale.
 const ATTEMPTS_MAX: u32 = 3;
@@ -453,6 +454,8 @@ fn submit<F: FnMut() -> Now>(
     }
 
     billing.finish(&mut batch);
+    batch.wants_late_outcomes |=
+        requests.has_attempts() && requests.items().any(ItemView::needs_late_outcome);
     if denied > 0 {
         log.count_shortcuts(denied);
     }

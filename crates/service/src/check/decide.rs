@@ -444,7 +444,9 @@ impl Decider {
             self.log_change(requests.item(index), None, loaded);
         }
 
-        self.count_undecided(requests, index, error, now, loaded);
+        if !requests.item(index).is_provisional() {
+            self.count_undecided(requests, index, error, now, loaded);
+        }
         false
     }
 

@@ -264,6 +264,7 @@ impl FallbackDecider<'_> {
         now: Now,
     ) -> Option<(Verdict, LocalAdmission)> {
         requests.item_mut(index).begin_local_decision(error);
+        requests.restore_always_charges(index, view.loaded);
         let item = requests.item(index);
         let id = requests.item(index).id();
         let is_report = matches!(item.operation(), Operation::Amend { .. });

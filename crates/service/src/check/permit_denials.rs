@@ -17,21 +17,25 @@ use super::request::{ItemStage, ItemView, Requests, WaitStage};
 /// Denies the resolved attempts that would overtake a waiter, or that wait through an outage.
 #[cold]
 pub(super) fn deny_out_of_turn(service: &Service, requests: &mut Requests, loaded: &LoadedPolicy) {
+    let is_available = service.log().is_none_or(is_healthy);
     for index in 0..requests.len() {
         let item = requests.item(index);
         if !matches!(item.stage(), ItemStage::New)
             || !matches!(item.wait_stage(), Some(WaitStage::First | WaitStage::Queued))
-            || needs_exact_decision(service, item)
         {
+            continue;
+        }
+        if !is_available && !item.has_waited() {
+            requests.restore_always_charges(index, loaded);
+            continue;
+        }
+        if needs_exact_decision(service, item) {
             continue;
         }
 
         let keys = item.awaitable_charges(loaded).map(|(_, charge, _)| charge.key);
-        let full: Vec<Key> = match (service.log().is_none_or(is_healthy), item.has_waited()) {
-            (true, _) => service.permit_queue().contended(keys),
-            (false, true) => keys.collect(),
-            (false, false) => continue,
-        };
+        let full: Vec<Key> =
+            if is_available { service.permit_queue().contended(keys) } else { keys.collect() };
         if !full.is_empty()
             && let Some(handle) = item.handle(loaded)
             && let Some((decision, readings)) = denial(service, item.charges(), &full)

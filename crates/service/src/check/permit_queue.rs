@@ -245,7 +245,7 @@ impl Place {
 
 impl PermitWaiter {
     /// Queues a check that has had a provisional denial, in the place of `previous` if there is one.
-    /// The whole wait takes at most `max_wait`, and the shortest `delay` of the limits that denied it.
+    /// The whole wait takes at most `max_wait`, and at most the `delay` of the limits that denied it.
     ///
     /// Returns `None` if the check cannot wait. Its next attempt must then be the last.
     pub fn enqueue(
@@ -255,17 +255,17 @@ impl PermitWaiter {
         loaded: &LoadedPolicy,
         max_wait: Nanos,
     ) -> Option<Self> {
-        let (mut charges, mut blocked_by, mut max_wait) = (Vec::<Charge>::new(), vec![], max_wait);
-        for (position, charge, delay) in item.awaitable_charges(loaded) {
+        let (mut charges, mut blocked_by) = (Vec::<Charge>::new(), vec![]);
+        for (position, charge, _) in item.awaitable_charges(loaded) {
             match charges.iter_mut().find(|known| known.key == charge.key) {
                 Some(known) => known.cost = known.cost.saturating_add(charge.cost),
                 None => charges.push(*charge),
             }
             if item.readings().get(position).is_some_and(|reading| !reading.fits) {
                 blocked_by.push(charge.key);
-                max_wait = max_wait.min(delay);
             }
         }
+        let max_wait = delay(item, loaded).map_or(max_wait, |delay| delay.min(max_wait));
         let may_wait = item.next_attempt() == Some(NextAttempt::WhenPermitIsFree);
 
         let mut queue = lock(&service.check.permit_queue.queue);
@@ -371,6 +371,21 @@ impl Drop for PermitWaiter {
     fn drop(&mut self) {
         self.place.leave(|_| WaitOutcome::Abandoned);
     }
+}
+
+/// Returns the shortest `delay` of the full limits that denied `item`.
+///
+/// A limit with room also denies an attempt out of turn, or in an outage. If no limit is full, this
+/// returns the longest `delay` of those limits.
+fn delay(item: ItemView<'_>, loaded: &LoadedPolicy) -> Option<Nanos> {
+    let denials = || {
+        item.awaitable_charges(loaded).filter_map(|(position, _, delay)| {
+            let reading = item.readings().get(position).filter(|reading| !reading.fits)?;
+            Some((reading.remaining() < reading.cost, delay))
+        })
+    };
+    let shortest = denials().filter_map(|(is_full, delay)| is_full.then_some(delay)).min();
+    shortest.or_else(|| denials().map(|(_, delay)| delay).max())
 }
 
 /// Adds an entry for `item`, if there is a parking slot. The caller completes the entry.

@@ -71,7 +71,7 @@ impl Tail<'_> {
 fn request_kind(item: ItemView<'_>, protocol: Protocol) -> Option<RequestKind> {
     Some(match *item.operation() {
         Operation::OpenSession { .. } => return None,
-        _ if item.next_attempt().is_some() => return None,
+        _ if item.is_provisional() => return None,
         // These are Redis commands without a policy, such as `CL.THROTTLE` and `DEL`.
         Operation::CheckInline(_) | Operation::AmendInline(..) if protocol == Protocol::Resp => {
             return None;

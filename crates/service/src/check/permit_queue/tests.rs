@@ -11,7 +11,8 @@ use tollkeeper_platform::clock::Clock;
 use tollkeeper_platform::metrics::cells::{OutcomeLabel, Protocol};
 use tollkeeper_policy::{Policy, Request, Source};
 
-use crate::tests::Log;
+use crate::check::deferred_writes::run_flusher;
+use crate::tests::{Log, reload};
 use crate::{Intent, RawIdempotencyKey, RequestBatch, SharedDecider};
 
 use super::*;
@@ -19,9 +20,12 @@ use super::*;
 const SEED: Seed = Seed::new([7; 16]);
 const SLOTS: &str = "slots = { per = ['team'], concurrent = 2, lease = '2min', delay = '10s' }";
 
+fn policy_text(limits: &str) -> String {
+    format!("schema = 1\n[api.a]\n[api.a.limit]\n{limits}")
+}
+
 fn compile(limits: &str) -> Policy {
-    let text = &format!("schema = 1\n[api.a]\n[api.a.limit]\n{limits}");
-    Policy::compile(&[Source { name: "p", text }], &SEED).unwrap()
+    Policy::compile(&[Source { name: "p", text: &policy_text(limits) }], &SEED).unwrap()
 }
 
 #[derive(Clone)]
@@ -117,10 +121,13 @@ impl Node {
         (waiters, WaitOutcome::ALL.map(|outcome| waits.count(outcome)))
     }
 
-    fn allows_and_denials(&self) -> [u64; 2] {
+    fn checks(&self, outcome: OutcomeLabel) -> u64 {
         let api = self.service.loaded().policy.find_handle("a", None).unwrap().api_number();
-        [OutcomeLabel::Allow, OutcomeLabel::Deny]
-            .map(|outcome| self.service.cells().checks(api, outcome))
+        self.service.cells().checks(api, outcome)
+    }
+
+    fn allows_and_denials(&self) -> [u64; 2] {
+        [OutcomeLabel::Allow, OutcomeLabel::Deny].map(|outcome| self.checks(outcome))
     }
 }
 
@@ -239,7 +246,8 @@ async fn costs_that_count_denials_are_charged_once() {
 
             let waiter = node.start(CHECK).await;
             node.release(permits[0]).await;
-            waiter.await.unwrap();
+            // The first attempt's debt has used up the quota.
+            assert_eq!(waiter.await.unwrap().is_some(), charge == "always");
             assert_eq!(node.used("tries").await, 4, "{charge}");
         }
     }
@@ -274,6 +282,85 @@ async fn a_waiter_outlasts_an_outage_and_never_falls_back() {
 
     log.set_partitioned(false);
     assert!(long.await.unwrap().unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_does_not_shorten_a_wait_to_the_delay_of_a_limit_with_room() {
+    let all = "all = { concurrent = 100, lease = '2min', delay = '1s' }";
+    let node = Node::new(&format!("{SLOTS}\n{all}"), true);
+    let log = node.log.as_ref().unwrap();
+    let permit = node.acquire(Check { cost: 2, ..CHECK }).await;
+    let waiter = node.start(CHECK).await;
+    sleep(Duration::from_secs(2)).await;
+
+    // A new policy makes every waiter try again.
+    log.set_partitioned(true);
+    reload(&node.service, &policy_text(&format!("{SLOTS}\n{}", all.replace("100", "99"))));
+    sleep(Duration::from_secs(2)).await;
+    log.set_partitioned(false);
+    node.release(permit).await;
+    assert!(waiter.await.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_attempt_that_is_applied_late_is_refunded_and_its_permit_released() {
+    let rate = "rate = { per = ['team'], calendar = '99/month' }";
+    let node = Node::new(&format!("{SLOTS}\n{rate}"), true);
+    let log = node.log.as_ref().unwrap();
+    tokio::spawn(run_flusher(Arc::downgrade(&node.service)));
+    let permit = node.acquire(Check { cost: 2, ..CHECK }).await;
+    let waiter = node.start(CHECK).await;
+
+    node.release(permit).await;
+    log.pause();
+    sleep(SCAN_INTERVAL * 2).await;
+    log.set_partitioned(true);
+    log.time_out();
+    sleep(Duration::from_secs(4)).await;
+    log.resume();
+    log.set_partitioned(false);
+
+    assert!(waiter.await.unwrap().is_some());
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!((node.used("rate").await, node.used("slots").await), (3, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_denial_in_an_outage_charges_the_limits_that_count_denials() {
+    let tries = "tries = { per = ['team'], calendar = '9/month', charge = 'always' }";
+    let rate = "rate = { per = ['team'], calendar = '1/month' }";
+    let node = Node::new(&format!("{SLOTS}\n{tries}\n{rate}"), true);
+    node.acquire(CHECK).await;
+
+    node.log.as_ref().unwrap().set_partitioned(true);
+    let mut used = Vec::new();
+    for _ in 0..3 {
+        let mut batch = node.batch(CHECK, Intent::Charge);
+        batch.decide_and_park(|| Some(CHECK.max_wait)).await;
+        let (item, handle) = (batch.item(0), batch.handle(0).unwrap());
+        let index = handle.limits().named("tries").next().unwrap();
+        let position = item.limits().iter().position(|other| *other == index).unwrap();
+        used.push(item.readings()[position].used());
+    }
+    assert_eq!((used, node.allows_and_denials()), (vec![2, 3, 4], [1, 3]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_attempt_that_a_new_layout_overtakes_is_counted_once() {
+    let node = Node::new(SLOTS, true);
+    let log = node.log.as_ref().unwrap();
+    let permit = node.acquire(Check { cost: 2, ..CHECK }).await;
+    let waiter = node.start(CHECK).await;
+
+    node.release(permit).await;
+    log.pause();
+    sleep(SCAN_INTERVAL * 2).await;
+    reload(&node.service, &policy_text(&SLOTS.replace("['team']", "['org', 'team']")));
+    log.resume();
+
+    assert_eq!(waiter.await.unwrap(), None);
+    let others = [OutcomeLabel::Unavailable, OutcomeLabel::Error].map(|label| node.checks(label));
+    assert_eq!((node.allows_and_denials(), others), ([1, 1], [0, 0]));
 }
 
 /// Regression test: without the `delay`, local fallback admitted the whole queue.

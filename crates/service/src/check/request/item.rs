@@ -189,6 +189,10 @@ impl Item {
         self.wait_stage = Some(stage);
     }
 
+    pub(super) fn clear_wait_stage(&mut self) {
+        self.wait_stage = None;
+    }
+
     /// Sets an idempotency key that the caller chose. A peek ignores the key.
     pub(in crate::check) fn set_chosen_id(&mut self, chosen: RequestId) {
         match &mut self.operation {

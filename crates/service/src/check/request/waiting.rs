@@ -4,8 +4,9 @@
 //! differs from another check in three ways:
 //!
 //! - Its costs with `charge = "always"` are charged only if it is allowed. The last attempt submits
-//!   them as written.
-//! - Only the first attempt has the retroactive costs.
+//!   them as written, and so does a check that arrives during an outage.
+//! - Only the first attempt has the retroactive costs. Later attempts still need a free unit on those
+//!   limits, so that a queue cannot drain into an exhausted quota.
 //! - Its denial may be *provisional*. Such a denial is not counted, and the frontend must not send it
 //!   as the result. The frontend takes the [`NextAttempt`] to a [`PermitWaiter`](crate::PermitWaiter).
 
@@ -19,9 +20,9 @@ use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::time::{Nanos, Timestamp};
 use tollkeeper_policy::Handle;
 
-use crate::LoadedPolicy;
+use crate::{CheckError, LoadedPolicy};
 
-use super::{ItemView, Requests};
+use super::{ItemStage, ItemView, Requests};
 
 /// The cluster time at which a check arrived, in nanoseconds, made unique. It orders the waiters, and
 /// tells any node how long the check has waited.
@@ -89,6 +90,20 @@ impl Requests {
         }
     }
 
+    /// Restores the costs with `charge = "always"` of an attempt that may fall back. If there are any, the
+    /// check does not wait, because its denial charges them.
+    pub(in crate::check) fn restore_always_charges(&mut self, index: usize, loaded: &LoadedPolicy) {
+        let item = self.item(index);
+        let Some(handle) = item.wait_stage().and(item.handle(loaded)) else { return };
+        let item = &mut self.items[index];
+        for charge in &mut self.charges[item.charges.clone()] {
+            if charge.on == ChargeOn::Allow && counts_denials(handle, charge) {
+                charge.on = ChargeOn::Always;
+                item.clear_wait_stage();
+            }
+        }
+    }
+
     /// Makes the last item, a finished check, the next attempt. The other items stay finished.
     pub(in crate::check) fn restart_last(&mut self, stage: WaitStage) {
         let Some(index) = self.items.len().checked_sub(1) else { return };
@@ -119,6 +134,19 @@ impl<'a> ItemView<'a> {
     /// Returns whether the check has had a provisional denial.
     pub fn has_waited(self) -> bool {
         self.wait_stage().is_some_and(|stage| stage != WaitStage::First)
+    }
+
+    /// Returns whether another attempt follows this one, which must therefore not be counted.
+    pub(in crate::check) fn is_provisional(self) -> bool {
+        self.next_attempt().is_some()
+            || self.has_waited()
+                && matches!(self.stage(), ItemStage::Failed(CheckError::StaleHandle(_)))
+    }
+
+    /// Returns whether the check would be charged twice if this attempt's outcome stayed unknown. The
+    /// check goes on waiting in that case, and has no id to make its next attempt a replay.
+    pub(in crate::check) fn needs_late_outcome(self) -> bool {
+        self.has_waited() && self.id().is_none() && matches!(self.stage(), ItemStage::Submitted(_))
     }
 
     /// Returns the charges that the check may wait for, each with its position and its limit's `delay`.
@@ -174,13 +202,20 @@ impl<'a> ItemView<'a> {
         };
         self.awaitable_charges(loaded).next().filter(|_| decision.verdict == Verdict::Deny)?;
 
-        let arrived_in_outage = stage == WaitStage::First && self.has_fallen_back();
-        if !arrived_in_outage && self.lacks_only_permits(handle, self.readings()) {
+        if stage == WaitStage::First && self.has_fallen_back() {
+            return None;
+        }
+        if self.lacks_only_permits(handle, self.readings()) {
             return Some(NextAttempt::WhenPermitIsFree);
         }
-        let mut limits = self.charges().iter().filter_map(|charge| handle.limit(charge.limit));
-        limits.any(|limit| limit.charging.is_always()).then_some(NextAttempt::Now)
+        let has_unpaid = self.charges().iter().any(|charge| counts_denials(handle, charge));
+        has_unpaid.then_some(NextAttempt::Now)
     }
+}
+
+/// Returns whether the policy gives the limit of `charge` the setting `charge = "always"`.
+fn counts_denials(handle: &Handle, charge: &Charge) -> bool {
+    handle.limit(charge.limit).is_some_and(|limit| limit.charging.is_always())
 }
 
 /// Changes the charges of a resolved check to those of an attempt.
