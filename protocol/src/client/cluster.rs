@@ -251,10 +251,16 @@ impl Cluster {
         // A caller that sets an idempotency key expects a single charge, which rules out deciding
         // from a quota share.
         let first = if args.id.is_some() { charge } else { DecisionRequest::FirstTry };
-        let outcome = match self.request_decision(handle, args, first).await {
+        let outcome = if args.is_wait_allowed() {
+            Box::pin(self.attempt_waiting_check(handle, args.clone(), first)).await
+        } else {
+            self.request_decision(handle, args, first).await
+        };
+        let outcome = match outcome {
             Ok(AttemptAnswer { answer, waiter: Some(waiter) }) => {
-                let attempt =
-                    |args| async move { Ok((self.resume_check(handle, args, first).await?, ())) };
+                let attempt = |args| async move {
+                    Ok((self.attempt_waiting_check(handle, args, first).await?, ()))
+                };
                 let wait = waiter.wait_for_decision(answer, Some(self), args.clone(), attempt);
                 Ok(Box::pin(wait).await.0)
             }

@@ -81,7 +81,7 @@ use crate::wait::Ticket;
 use connection::{AnswerCopySender, Command};
 use handshake::Connection;
 use node_state::NodeState;
-use permit_wait::{AttemptAnswer, Waiter};
+use permit_wait::{AttemptAnswer, LateResponses, Waiter};
 use trailers::with_trailers;
 
 /// The maximum number of requests that can queue for a connection that is at its in-flight limit.

@@ -9,6 +9,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
 
+use bytes::Bytes;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
 use super::cluster::Doubt;
@@ -34,8 +36,52 @@ pub(super) struct AttemptAnswer {
 }
 
 impl AttemptAnswer {
-    pub(super) fn doubt_mut(&mut self) -> Option<&mut Doubt> {
-        self.waiter.as_mut()?.doubt.as_deref_mut()
+    /// Gives `late` to the waiter, if its next attempt would get the permit of a late response.
+    pub(super) fn pass_to_waiter(&mut self, late: LateResponses, args: &CheckArgs) {
+        if let Some(waiter) = &mut self.waiter
+            && (waiter.doubt.is_some() || args.has_caller_key())
+        {
+            waiter.late = Some(Box::new(late));
+        }
+    }
+}
+
+/// The responses with a permit or a reservation that arrive after their attempt has timed out.
+pub(super) struct LateResponses {
+    copies: Option<mpsc::Receiver<Bytes>>,
+    /// Gets `copies` when this value is dropped, unless the caller has received the same permit.
+    releaser: Option<oneshot::Sender<mpsc::Receiver<Bytes>>>,
+    is_permit_seen: bool,
+}
+
+impl LateResponses {
+    pub(super) fn new(copies: mpsc::Receiver<Bytes>) -> Self {
+        Self { copies: Some(copies), releaser: None, is_permit_seen: false }
+    }
+
+    /// Returns a channel that gets the responses if this value is dropped before `keep` is called.
+    pub(super) fn on_abandon(&mut self) -> oneshot::Receiver<mpsc::Receiver<Bytes>> {
+        let (releaser, abandoned) = oneshot::channel();
+        self.releaser = Some(releaser);
+        abandoned
+    }
+
+    pub(super) fn keep(mut self) {
+        self.releaser = None;
+    }
+
+    /// Returns true once, after a permit has arrived.
+    fn has_new_permit(&mut self) -> bool {
+        let has_permit = self.copies.as_ref().is_some_and(|copies| !copies.is_empty());
+        has_permit && !core::mem::replace(&mut self.is_permit_seen, true)
+    }
+}
+
+impl Drop for LateResponses {
+    fn drop(&mut self) {
+        if let (Some(releaser), Some(copies)) = (self.releaser.take(), self.copies.take()) {
+            let _ = releaser.send(copies);
+        }
     }
 }
 
@@ -48,11 +94,13 @@ pub(super) struct Waiter {
     is_queued: bool,
     /// `Some` if the provisional denial was the response to a retry after an unknown outcome.
     pub(super) doubt: Option<Box<Doubt>>,
+    /// Must outlive the wait, because a later attempt gets the same permit as a late response.
+    late: Option<Box<LateResponses>>,
 }
 
 impl Waiter {
     pub(super) fn new(node: Client, ticket: Ticket, written_for: Arc<Description>) -> Self {
-        Self { node, ticket, written_for, is_queued: true, doubt: None }
+        Self { node, ticket, written_for, is_queued: true, doubt: None, late: None }
     }
 
     /// Waits for a permit, and returns the check's decision with the guard of its attempt.
@@ -73,13 +121,14 @@ impl Waiter {
         let mut next_wait_at = Instant::now();
         let gives_up_at = next_wait_at + WAIT_MAX;
         // At most one per attempt, so `WAIT_MAX` and `WAIT_INTERVAL_MIN` bound the length.
-        let mut doubts = Vec::new();
+        let (mut doubts, mut late) = (Vec::new(), Vec::new());
 
         while next_wait_at < gives_up_at {
             if let Some(doubt) = self.doubt.take() {
                 args.kept_id = Some(doubt.id);
                 doubts.push(*doubt);
             }
+            late.extend(self.late.take().map(|responses| *responses));
             if Instant::now() < next_wait_at {
                 sleep_until(next_wait_at).await;
             }
@@ -88,10 +137,12 @@ impl Waiter {
             if let (Err(ClientError::TimedOut { .. }), Some(cluster)) = (&outcome, cluster) {
                 cluster.fail_over_from(&self.node);
             }
+            // The node does not know that the check already holds a permit.
+            let has_won = late.iter_mut().any(LateResponses::has_new_permit);
             // Waiters at a follower lose to those at the leader, so follow the client's other calls.
             if !self.is_at_preferred_node(cluster) {
                 self.leave();
-            } else if matches!(outcome, Ok(WaitAnswer { is_ready: false })) {
+            } else if !has_won && matches!(outcome, Ok(WaitAnswer { is_ready: false })) {
                 continue;
             }
 
@@ -109,11 +160,7 @@ impl Waiter {
                 None => {
                     self.is_queued &= !self.is_at_preferred_node(cluster);
                     if answer.permit.is_some() {
-                        for keep_permit in
-                            doubts.iter_mut().filter_map(|doubt| doubt.keep_permit.take())
-                        {
-                            let _ = keep_permit.send(());
-                        }
+                        late.into_iter().for_each(LateResponses::keep);
                     }
                     return (answer, guard);
                 }

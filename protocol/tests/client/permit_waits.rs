@@ -292,6 +292,40 @@ async fn a_late_permit_is_released_only_if_the_wait_ends_without_it() {
 }
 
 #[tokio::test]
+async fn a_late_permit_triggers_one_attempt() {
+    for ticket in [None, Some(5)] {
+        let (cluster, handle, mut peer) = cluster_with_peer().await;
+        let args = args().deadline(Duration::from_secs(1));
+        let (answer, ()) = tokio::join!(cluster.check(&handle, &args), async {
+            peer.open_session(100).await;
+            if let Some(ticket) = ticket {
+                let wait = peer.enqueue(ticket).await;
+                peer.answer_wait(&wait, true).await;
+            }
+            let stalled = peer.expect_check(ticket).await;
+            let retry = peer.expect_check(ticket).await;
+            peer.deny_provisionally(&retry, 5).await;
+            let wait = peer.expect_wait(5).await;
+            peer.answer(&stalled, &granted()).await;
+            peer.answer_wait(&wait, false).await;
+
+            let attempt = peer.expect_check(Some(5)).await;
+            assert_eq!(attempt.id(), stalled.id());
+            peer.deny_provisionally(&attempt, 5).await;
+            for is_ready in [false, true] {
+                let wait = peer.expect_wait(5).await;
+                peer.answer_wait(&wait, is_ready).await;
+            }
+            let attempt = peer.expect_check(Some(5)).await;
+            peer.answer(&attempt, &granted()).await;
+        });
+        assert_eq!(answer.unwrap().permit, Some(PERMIT));
+        drop(cluster);
+        assert!(peer.next().await.is_none());
+    }
+}
+
+#[tokio::test]
 async fn a_check_moves_to_the_next_node_if_its_wait_times_out() {
     let ((first, first_addr), (second, second_addr)) = (listen().await, listen().await);
     let connect = Cluster::connect([first_addr, second_addr], Options::default());

@@ -9,7 +9,8 @@ use tokio::time::Instant;
 
 use super::Cluster;
 use crate::client::{
-    Answer, AttemptAnswer, CheckArgs, Client, ClientError, DecisionRequest, Handle, decode_answer,
+    Answer, AttemptAnswer, CheckArgs, Client, ClientError, DecisionRequest, Handle, LateResponses,
+    decode_answer,
 };
 use crate::request::RequestId;
 
@@ -18,15 +19,12 @@ use crate::request::RequestId;
 pub(in crate::client) struct Doubt {
     cluster: Cluster,
     pub(in crate::client) id: RequestId,
-    /// If dropped unused, releases the permit in a late response to the attempt. That must not
-    /// happen during the wait, because a later attempt would get the same permit.
-    pub(in crate::client) keep_permit: Option<oneshot::Sender<()>>,
 }
 
 impl Doubt {
     pub(super) fn new(cluster: Cluster, id: RequestId) -> Self {
         cluster.0.ids.pin(id);
-        Self { cluster, id, keep_permit: None }
+        Self { cluster, id }
     }
 }
 
@@ -51,38 +49,32 @@ impl Cluster {
         }
     }
 
-    /// Sends a waiting check again. Releases a permit that arrives after this future has ended or
-    /// has been dropped, unless a retry with the caller's idempotency key would get that permit.
-    pub(super) async fn resume_check(
+    /// Makes one attempt of a check that can wait. Releases a permit that arrives after the check
+    /// has ended, unless a retry with the caller's idempotency key would get that permit.
+    pub(super) async fn attempt_waiting_check(
         &self,
         handle: &Handle,
         mut args: CheckArgs,
         decision_request: DecisionRequest,
     ) -> Result<AttemptAnswer, ClientError> {
-        let (keep_permit, is_kept) = oneshot::channel();
+        let (sender, copies) = mpsc::channel(1);
+        args.copies = Some(sender);
+        let mut late = LateResponses::new(copies);
         if !args.has_caller_key() {
-            let (sender, copies) = mpsc::channel(1);
-            args.copies = Some(sender);
-            tokio::spawn(self.clone().release_unless_kept(is_kept, copies));
+            tokio::spawn(self.clone().release_abandoned(late.on_abandon()));
         }
 
         let mut attempt = self.request_decision(handle, &args, decision_request).await?;
         if attempt.answer.permit.is_some() {
-            let _ = keep_permit.send(());
-        } else if let Some(doubt) = attempt.doubt_mut() {
-            doubt.keep_permit = Some(keep_permit);
+            late.keep();
+        } else {
+            attempt.pass_to_waiter(late, &args);
         }
         Ok(attempt)
     }
 
-    async fn release_unless_kept(
-        self,
-        is_kept: oneshot::Receiver<()>,
-        mut copies: mpsc::Receiver<Bytes>,
-    ) {
-        if is_kept.await.is_ok() {
-            return;
-        }
+    async fn release_abandoned(self, abandoned: oneshot::Receiver<mpsc::Receiver<Bytes>>) {
+        let Ok(mut copies) = abandoned.await else { return };
         while let Some(frame) = copies.recv().await {
             if let Ok(Answer { permit: Some(permit), .. }) = decode_answer(&frame, None) {
                 let _ = self.release(permit.id).await;

@@ -19,8 +19,8 @@ use super::health::CallTimeout;
 use super::state::LimiterState;
 use super::{Builder, HeldPermit};
 use crate::client::{
-    Answer, AttemptAnswer, CheckArgs, ClientError, DecisionRequest, Description, Reservation,
-    Waiter, decode_answer,
+    Answer, AttemptAnswer, CheckArgs, ClientError, DecisionRequest, Description, LateResponses,
+    Reservation, Waiter, decode_answer,
 };
 use crate::header::Flags;
 use crate::request::Intent;
@@ -224,12 +224,14 @@ async fn decide_guarded(
         answer.permit.is_some() || answer.receipt.is_some() || is_resumed_with_key
     });
     let are_attempts_over = copies.is_closed() && copies.is_empty();
-    if !are_attempts_over && !is_permit_wanted {
-        let (keep_permit, is_kept) = oneshot::channel();
-        if let Some(doubt) = outcome.as_mut().ok().and_then(AttemptAnswer::doubt_mut) {
-            doubt.keep_permit = Some(keep_permit);
+    if !are_attempts_over {
+        let mut late = LateResponses::new(copies);
+        if !is_permit_wanted {
+            tokio::spawn(release_abandoned(state.clone(), late.on_abandon()));
         }
-        tokio::spawn(release_abandoned(state.clone(), is_kept, copies));
+        if let Ok(attempt) = &mut outcome {
+            attempt.pass_to_waiter(late, &args);
+        }
     }
     let AttemptAnswer { answer, waiter } = outcome?;
     let waiting = waiter.map(|waiter| Box::new((waiter, args)));
@@ -244,15 +246,12 @@ fn guard_answer(state: Arc<LimiterState>, answer: Answer, named: &[String]) -> G
 }
 
 /// Releases the permits and reservations in responses that arrive after their call has ended,
-/// unless `is_kept` reports that a later attempt got the same permit.
+/// unless a later attempt got the same permit.
 async fn release_abandoned(
     state: Arc<LimiterState>,
-    is_kept: oneshot::Receiver<()>,
-    mut copies: mpsc::Receiver<Bytes>,
+    abandoned: oneshot::Receiver<mpsc::Receiver<Bytes>>,
 ) {
-    if is_kept.await.is_ok() {
-        return;
-    }
+    let Ok(mut copies) = abandoned.await else { return };
     while let Some(frame) = copies.recv().await {
         if let Ok(answer) = decode_answer(&frame, None) {
             drop(guard_answer(state.clone(), answer, &[]));
