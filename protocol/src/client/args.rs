@@ -127,8 +127,9 @@ impl CheckArgs {
     ///
     /// For a concurrency limit, `check` itself waits until a permit is free or the `delay` has
     /// passed, and the deadline applies to each attempt. A check that is waiting never fails open:
-    /// without a decision, it is denied. Drop the future to leave the queue. Peeks, reservations
-    /// and items of a batch never wait for a permit.
+    /// without a decision, it is denied, or gets the error with
+    /// [`OnUnavailable::Report`](crate::client::OnUnavailable::Report). Drop the future to leave
+    /// the queue. Peeks, reservations and items of a batch never wait for a permit.
     pub fn can_wait(mut self) -> Self {
         self.hints = Flags::CAN_WAIT;
         self

@@ -262,7 +262,8 @@ impl Cluster {
                     Ok((self.attempt_waiting_check(handle, args, first).await?, ()))
                 };
                 let wait = waiter.wait_for_decision(answer, Some(self), args.clone(), attempt);
-                Ok(Box::pin(wait).await.0)
+                let outcome = Box::pin(wait).await;
+                self.preferred().or_denial(outcome)
             }
             outcome => outcome.map(|attempt| attempt.answer),
         };

@@ -245,7 +245,8 @@ impl Client {
                 let attempt = |args| async move {
                     Ok((self.decide_or_fail(handle, &args, decision_request).await?, ()))
                 };
-                Ok(Box::pin(waiter.wait_for_decision(answer, None, args.clone(), attempt)).await.0)
+                let wait = waiter.wait_for_decision(answer, None, args.clone(), attempt);
+                self.or_denial(Box::pin(wait).await)
             }
             outcome => outcome.map(|attempt| attempt.answer),
         };

@@ -15,10 +15,11 @@ use tokio::time::{Instant, sleep_until};
 
 use super::cluster::Doubt;
 use super::connection::Command;
-use super::{Answer, CheckArgs, Client, ClientError, Cluster, Description};
+use super::{Answer, CheckArgs, Client, ClientError, Cluster, Description, OnUnavailable};
 use crate::framing::{Message, next_frame};
 use crate::header::{Envelope, Flags, Op};
 use crate::limits::ANSWER_BYTES_MAX;
+use crate::status::Decision;
 use crate::wait::{Ticket, Wait, WaitAnswer};
 
 /// The client gives up after this long. The longest `delay` of a policy is shorter.
@@ -85,6 +86,31 @@ impl Drop for LateResponses {
     }
 }
 
+/// A wait that has ended because an attempt got no decision.
+pub(super) struct FailedWait {
+    /// The latest provisional denial.
+    pub(super) denial: Answer,
+    error: ClientError,
+}
+
+impl Client {
+    /// Returns the result of a wait. A failed wait fails closed, unless the caller wants the error.
+    pub(super) fn or_denial(
+        &self,
+        outcome: Result<(Answer, ()), Box<FailedWait>>,
+    ) -> Result<Answer, ClientError> {
+        let failed = match outcome {
+            Ok((answer, ())) => return Ok(answer),
+            Err(failed) => failed,
+        };
+        if self.state.options.on_unavailable == OnUnavailable::Report {
+            return Err(failed.error);
+        }
+        self.state.count_fallback(Decision::Deny, &failed.error);
+        Ok(failed.denial)
+    }
+}
+
 /// A check's place in a node's queue for permits. Dropping the waiter leaves the queue.
 pub(super) struct Waiter {
     node: Client,
@@ -112,7 +138,7 @@ impl Waiter {
         cluster: Option<&Cluster>,
         args: CheckArgs,
         attempt: impl Fn(CheckArgs) -> F,
-    ) -> (Answer, G)
+    ) -> Result<(Answer, G), Box<FailedWait>>
     where
         F: Future<Output = Result<(AttemptAnswer, G), ClientError>>,
     {
@@ -147,8 +173,9 @@ impl Waiter {
             }
 
             args.ticket = Some(self.ticket);
-            let Ok((AttemptAnswer { answer, waiter }, guard)) = attempt(args.clone()).await else {
-                break;
+            let (AttemptAnswer { answer, waiter }, guard) = match attempt(args.clone()).await {
+                Ok(attempt) => attempt,
+                Err(error) => return Err(Box::new(FailedWait { denial, error })),
             };
             // A node that responds to an attempt has already replaced or removed its waiter.
             match waiter {
@@ -162,11 +189,11 @@ impl Waiter {
                     if answer.permit.is_some() {
                         late.into_iter().for_each(LateResponses::keep);
                     }
-                    return (answer, guard);
+                    return Ok((answer, guard));
                 }
             }
         }
-        (denial, G::default())
+        Ok((denial, G::default()))
     }
 
     /// Returns the timeout of one attempt, unless a held response would then look like a stalled

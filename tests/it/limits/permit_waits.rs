@@ -176,6 +176,22 @@ fn envoy_and_the_check_command_wait_in_one_queue() {
 }
 
 #[test]
+fn the_check_command_fails_if_its_server_dies_during_the_wait() {
+    let directory = Directory::new("waits-killed");
+    let daemon = serve(&directory, &[]);
+    take_permit(&daemon, "jobs");
+    let server = daemon.address_for("binary").to_string();
+    let waiter = thread::spawn(move || {
+        run(&mut command(["check", "jobs", "GET /", "user=u", "--can-wait", "--server", &server]))
+    });
+    await_waiters(&daemon, 1);
+
+    drop(daemon);
+    let checked = waiter.join().unwrap();
+    assert_eq!(checked.code, 2, "{checked:?}");
+}
+
+#[test]
 fn a_node_that_stops_denies_its_waiters() {
     let directory = Directory::new("waits-stop");
     let daemon = serve(&directory, &["--http-hold", "10min"]);

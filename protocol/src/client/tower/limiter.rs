@@ -126,7 +126,7 @@ impl Limiter {
         tokio::select! {
             biased;
             () = caller_left => Ok(None),
-            checked = wait => Ok(Some(checked)),
+            checked = wait => Ok(Some(checked.unwrap_or_else(|failed| (failed.denial, None)))),
         }
     }
 
