@@ -108,7 +108,9 @@ func (c *Client) awaitReady(ctx context.Context, w *waiter, endsAt time.Time) bo
 		if err != nil {
 			return sleep(ctx, failedWaitPause)
 		}
-		if isReady || w.kept != nil && w.kept.hasWon.Swap(false) {
+		// Waiters at a follower lose to those at the leader, so follow the client's other calls.
+		hasSwitched := int(c.current.Load()) != w.node
+		if isReady || hasSwitched || w.kept != nil && w.kept.hasWon.Swap(false) {
 			return true
 		}
 	}

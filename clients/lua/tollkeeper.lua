@@ -25,7 +25,8 @@
 -- Waiting: in nginx and HAProxy, `check` waits if a limit has a `delay`, and returns when the request may start or is
 -- denied. The wait does not count against `timeout`. A check that waits for a permit keeps its connection, and never
 -- fails open: without a decision it is denied, and `answer.failed` holds the reason. nginx ends the wait of a caller
--- who disconnects only with `lua_check_client_abort on`. Other Lua hosts cannot wait, and get an immediate denial.
+-- who disconnects only with `lua_check_client_abort on`. If HAProxy aborts an action during a delay, a task releases
+-- the permit after the delay. Other Lua hosts cannot wait, and get an immediate denial.
 --
 -- Errors: `check` always returns an answer. If no node is reachable, the client fails open or closed according to the
 -- policy's `when_unavailable`, and `answer.failed` holds the reason. A request that lacks an attribute required by a
@@ -133,6 +134,8 @@ local WAIT_SECONDS_MAX = 660
 local WAITERS_MAX = 10000
 -- Minimum seconds between two resumed attempts, so that a WAIT that ends at once causes no busy loop.
 local ATTEMPT_INTERVAL_MIN = 0.01
+-- A request that has not woken up this many seconds after its delay has been aborted.
+local ABORTED_AFTER = 1
 
 -- Little-endian encoding and decoding.
 
@@ -960,7 +963,8 @@ local function sleep(seconds)
   end
 end
 
--- Sends WAITs until the next attempt is due or `ends_at` has passed. Returns false if the connection fails.
+-- Sends WAITs until the next attempt is due or `ends_at` has passed. Returns false if the connection fails, or if the
+-- client has switched to another node: waiters at a follower lose to those at the leader.
 ---@param client table
 ---@param call table
 ---@param ends_at number
@@ -970,6 +974,8 @@ local function wait_until_ready(client, call, ends_at)
   repeat
     local op, body = client:call(call.socket, WAIT, 0, asked)
     if op ~= WAIT + ANSWER then return false end
+    -- During local fallback, `current` is only the node that was probed last.
+    if client.nodes and not client.alone and client.nodes[client.current] ~= call.node then return false end
   until byte(body) ~= 0 or seconds_now() >= ends_at
   return true
 end
@@ -998,9 +1004,9 @@ end
 local function wait_for_permit(client, call, denial)
   local ends_at, next_attempt_at = seconds_now() + WAIT_SECONDS_MAX, 0
   while true do
-    local is_connected = wait_until_ready(client, call, ends_at)
+    local is_node_usable = wait_until_ready(client, call, ends_at)
     local is_overdue = seconds_now() >= ends_at
-    if is_overdue or not is_connected then
+    if is_overdue or not is_node_usable then
       call.socket:close()
       call.socket = nil
     end
@@ -1022,6 +1028,23 @@ local function wait_for_permit(client, call, denial)
   end
 end
 
+-- Sleeps in HAProxy, and releases the permit if the request is aborted meanwhile. An aborted action runs no more code,
+-- so its caller never learns of the permit.
+---@param client table
+---@param permit string
+---@param seconds number
+local function sleep_with_permit(client, permit, seconds)
+  local has_woken = false
+  core.register_task(function()
+    sleep(seconds + ABORTED_AFTER)
+    if has_woken then return end
+    local done, why = client:release(permit)
+    if not done then core.Alert("tollkeeper: no release: " .. why) end
+  end)
+  sleep(seconds)
+  has_woken = true
+end
+
 -- Waits for a permit, a delay or both, and returns the final answer.
 ---@param client table
 ---@param call table
@@ -1034,7 +1057,8 @@ local function wait(client, call, answer, before_delay)
   drop_id(call)
   if answer.delay then
     if before_delay then before_delay(client, answer) end
-    sleep(math.min(answer.delay, WAIT_SECONDS_MAX))
+    local seconds = math.min(answer.delay, WAIT_SECONDS_MAX)
+    if answer.permit and not ngx then sleep_with_permit(client, answer.permit, seconds) else sleep(seconds) end
   end
   client.waiters[call], client.waiter_count = nil, client.waiter_count - 1
   return answer

@@ -61,4 +61,6 @@ end
 
 if ngx then return { announce = announce, serve = serve_nginx } end
 core.register_service("application", "http", serve_haproxy)
+-- Unlike a service, an action is aborted if its caller disconnects.
+core.register_action("check", { "http-req" }, function(txn) check(txn.f:path(), txn.f:req_fhdr("x-attributes")) end)
 core.register_task(announce)

@@ -1,6 +1,7 @@
-"""The request ids of the Lua client, which tries each node only once."""
+"""The request ids of the Lua client, which tries each node only once, and requests that HAProxy aborts."""
 
 import threading
+import time
 
 from caller import Caller, equal, until
 from proxy import (
@@ -24,6 +25,11 @@ LUA = ("lua",)
 # How many sequences of a session the server remembers.
 WINDOW = 1024
 SESSION_OF_CHECK = slice(41, 49)
+PACED_POLICY = """schema = 1
+[api.shop.limit]
+slot = { per = ["user"], concurrent = 4, lease = "1hour" }
+pace = { per = ["user"], bucket = "30/minute burst 1", delay = "1minute" }
+"""
 
 
 @scenario(languages=LUA)
@@ -140,3 +146,19 @@ def the_leader_is_killed_under_load_between_a_charge_and_its_answer(stage: Stage
         until("the answer is lost", proxy.spoil_next(CHECK, kill).is_set)
     equal(used(followers[0], user, "strict"), len(waits))
     equal(app.warnings(), [])
+
+
+@scenario(languages=LUA, without=("nginx",))
+def an_action_that_is_aborted_during_its_delay_releases_its_permit(stage: Stage) -> None:
+    server = stage.server(PACED_POLICY)
+    app, user = stage.app(server), new_user()
+    # The second request is delayed. Both keep their permits.
+    for _ in range(2):
+        equal(app.ask("GET /action", user).status, 200)
+    with app.begin("GET /action", user):
+        server.until_used(3, "slot", user)
+        # This gives the client time to read its decision.
+        time.sleep(0.5)
+    server.until_used(2, "slot", user)
+    time.sleep(0.5)
+    equal(server.used("slot", user), 2)

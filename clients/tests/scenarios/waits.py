@@ -17,6 +17,7 @@ from proxy import (
     UNSUPPORTED_FLAG,
     WAIT,
     Cut,
+    HeldRequest,
     Proxy,
     error,
     failed_open,
@@ -28,7 +29,7 @@ from proxy import (
 from stage import THREADED, WITH_LUA, App, Server, Stage, new_user, scenario
 
 from scenarios.cluster import leads, used
-from scenarios.leader import STEADY
+from scenarios.leader import STEADY, until_at_the_leader
 
 PERMITS = 4
 # The quota of the limit `many`.
@@ -289,6 +290,35 @@ def a_waiter_keeps_its_request_id_after_an_unknown_outcome(stage: Stage) -> None
     lose_response(1)
 
 
+@scenario(client_only=True)
+def a_waiter_resumes_if_its_slow_attempt_wins_the_permit(stage: Stage) -> None:
+    server = stage.server(POLICY)
+    slow, other = Proxy(server), Proxy(server)
+    app, user = stage.app(slow, other, prefer_leader=0, timeout_ms=SHORT_TIMEOUT_MS), new_user()
+    permits = take_permits(server, user)
+    held = HeldRequest(slow, CHECK, "nobody")
+
+    def leave_queue(frame: bytearray) -> None:
+        if op(frame) == WAIT:
+            frame[WAIT_TIMEOUT] = bytes(8)
+
+    def never_ready(frame: bytearray) -> bytearray:
+        if op(frame) == ANSWER | WAIT:
+            time.sleep(0.05)
+            frame[-1] = 0
+        return frame
+
+    # As in a cluster, the slow attempt does not queue behind its retry, and the retry's node sees no free permit.
+    other.on_request, other.on_answer = leave_queue, never_ready
+    with app.begin("GET /slot", user, stream_ms=FOREVER) as caller:
+        until_wait_is_sent(other)
+        until_waiting(0, server)
+        release(server, permits[0])
+        held.deliver()
+        assert_served(caller.head(), 1)
+        equal((server.used("slot", user), server.used("many", user)), (PERMITS, 1))
+
+
 @scenario(client_only=True, languages=WITH_LUA)
 def a_waiter_is_denied_if_the_server_stops(stage: Stage) -> None:
     server = stage.server(POLICY)
@@ -353,6 +383,25 @@ def assert_all_served(callers: list[Caller]) -> None:
 def assert_one_permit_and_charge_each(node: Server, user: User, callers: list[Caller]) -> None:
     equal(used(node, user, "shop"), len(callers), "charges")
     equal(used(node, user, "shop", "/hold"), len(callers), "permits")
+
+
+@scenario(client_only=True, languages=WITH_LUA)
+def waiters_follow_the_client_to_the_leader(stage: Stage) -> None:
+    leader, follower, _ = nodes = leader_first(stage)
+    proxy = Proxy(leader)
+    app, user = stage.app(follower, proxy, timeout_ms=SHORT_TIMEOUT_MS), new_user()
+    permits = take_permits(leader, user)
+    with contextlib.ExitStack() as stack:
+        callers = queue_up(stack, app, user, 2, follower)
+        until_at_the_leader(nodes, lambda: app.ask("GET /many", new_user()))
+        until_waiting(len(callers), leader)
+        until_waiting(0, follower)
+        before = proxy.sent[CHECK]
+        time.sleep(1)
+        assert proxy.sent[CHECK] - before <= len(callers), "the waiters poll"
+        release(leader, *permits)
+        assert_all_served(callers)
+        assert_one_permit_and_charge_each(leader, user, callers)
 
 
 @scenario(client_only=True, languages=WITH_LUA)

@@ -122,6 +122,9 @@ final class DecisionCall extends CounterCall<Decision> {
         late.summary().has(Protocol.WAITING)
             ? new PermitWait.Place(attempt.node, attempt.connection, Responses.ticket(response))
             : null;
+    if (wait != null && late.permit().isPresent()) {
+      wait.onLatePermit();
+    }
     // Wait for the key's last use, because a retry may return the same permit or reservation.
     result
         .thenCompose(unused -> passesKeyOn() ? wait.result : result)

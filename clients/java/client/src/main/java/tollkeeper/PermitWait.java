@@ -45,6 +45,9 @@ final class PermitWait {
 
   private volatile boolean isCancelled;
 
+  /** Whether a late response has had a permit since the latest attempt started. */
+  private volatile boolean hasWon;
+
   PermitWait(Cluster cluster) {
     this.cluster = cluster;
   }
@@ -76,6 +79,11 @@ final class PermitWait {
     if (denial != null) {
       cluster.loop.execute(this::giveUp);
     }
+  }
+
+  /** Makes the next attempt follow the current WAIT, because the check already holds a permit. */
+  void onLatePermit() {
+    hasWon = true;
   }
 
   /** Continues a check whose first attempt got a provisional denial, and returns the decision. */
@@ -137,7 +145,8 @@ final class PermitWait {
         cluster.failOverFrom(place.node());
       }
       cluster.loop.schedule(FAILURE_PAUSE_NANOS, this::resume);
-    } else if (isReady) {
+    } else if (isReady || hasWon || cluster.current != place.node()) {
+      // Waiters at a follower lose to those at the leader, so follow the client's other calls.
       resume();
     } else {
       sendWait();
@@ -146,6 +155,7 @@ final class PermitWait {
 
   private void resume() {
     if (mayContinue()) {
+      hasWon = false;
       DecisionCall call = new DecisionCall(last, place.ticket());
       cluster.submit(call).whenComplete((decision, failure) -> onResumed(call, decision, failure));
     }
