@@ -288,6 +288,10 @@ impl Audit for SimHost {
         let mut oracle = self.oracle.lock().unwrap();
         let checked = oracle.applied_once.on_applied(self.node, id, applied.index);
         oracle.require(checked);
+        // The models identify a batch by its position, which a probe shares with the next batch.
+        if batch.commands.is_empty() {
+            return;
+        }
         if self.has_subscribers {
             oracle.log_times.record_batch(batch, &applied.outcomes, self.policy_version());
         }
