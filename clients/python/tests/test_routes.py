@@ -1,6 +1,8 @@
-"""Limits on single routes, in the test client of each real framework, against a real server."""
+"""Limits on single routes, in the test client of each real framework, against a real server or a mock."""
 
+import asyncio
 import importlib.util
+import itertools
 import os
 import re
 import socket
@@ -9,8 +11,14 @@ import tempfile
 import time
 import unittest
 from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock, patch
 
 import tollkeeper
+from tollkeeper.requests import CAN_WAIT, CHECK, HEADER, RELEASE, WAIT
+
+from .mock import PATIENCE, Mock, until, with_permit
+from .test_waits import PROVISIONAL, READY, TICKET, is_resumed
 
 PROGRAM = os.environ.get("TOLLKEEPER", "")
 POLICY = """schema = 1
@@ -95,9 +103,10 @@ class Routes(unittest.TestCase):
 
     def test_django(self):
         import django
+        from asgiref.sync import async_to_sync
         from django.conf import settings
         from django.http import HttpResponse
-        from django.test import Client, override_settings
+        from django.test import AsyncClient, Client, override_settings
         from django.urls import clear_url_caches, path
 
         from tollkeeper.routes.django import limit
@@ -116,12 +125,16 @@ class Routes(unittest.TestCase):
             settings.configure()
         self.enterContext(override_settings(ROOT_URLCONF=Urls, ALLOWED_HOSTS=["*"]))
         django.setup()
-        for view in (pay, pay_async):
+
+        def post_async(path: str, **named: Any) -> HttpResponse:
+            return async_to_sync(AsyncClient().post)(path, **named)
+
+        for view, is_asgi in itertools.product((pay, pay_async), (False, True)):
             self.setUp()
             limited = limit("shop", attributes=lambda request: {"user": request.headers["X-User"]}, **self.settings)
             Urls.urlpatterns = (path("pay", limited(view)),)
             clear_url_caches()
-            self.try_out(Client().post)
+            self.try_out(post_async if is_asgi else Client().post)
 
     def test_without_a_server_only_the_first_request_of_a_test_client_waits(self):
         from fastapi import FastAPI
@@ -136,3 +149,80 @@ class Routes(unittest.TestCase):
             # A request that waited for this timeout would end the test's patience.
             middleware._gate._timeout = 3600
             self.assertEqual([TestClient(middleware).get("/").status_code for _ in range(3)], [404] * 3)
+
+
+@unittest.skipUnless(importlib.util.find_spec("fastapi"), "needs the frameworks")
+class WaitingRoutes(unittest.IsolatedAsyncioTestCase):
+    """The mock queues each check, and holds its WAIT."""
+
+    async def asyncSetUp(self) -> None:
+        import django.conf
+
+        if not django.conf.settings.configured:
+            django.conf.settings.configure()
+        asyncio.get_running_loop().set_debug(False)
+        self.mock = await Mock().start(self)
+        self.mock.script[CHECK] = lambda request, _: with_permit() if is_resumed(request) else PROVISIONAL
+        self.mock.script[WAIT] = lambda *_: None
+        self.settings = {"servers": self.mock.address, "timeout": 10 * PATIENCE}
+        self.enterContext(patch("tollkeeper.wsgi.LoopThread", self.start_thread))
+
+    def start_thread(self, client: tollkeeper.AsyncClient) -> tollkeeper.blocking.LoopThread:
+        thread = tollkeeper.blocking.LoopThread(client)
+        self.addAsyncCleanup(asyncio.to_thread, thread.close)
+        return thread
+
+    def django_view(self, **settings: Any) -> Any:
+        from django.http import HttpResponse
+        from django.utils.asyncio import async_unsafe
+
+        from tollkeeper.routes.django import limit
+
+        @limit("media", attributes=async_unsafe(lambda _: {}), **self.settings, **settings)
+        async def view(_: object) -> HttpResponse:
+            return HttpResponse()
+
+        # The client's finalizer waits for the mock, so it must not run on the mock's event loop.
+        self.view = view
+        return view
+
+    def checks_can_wait(self) -> list[bool]:
+        return [bool(HEADER.unpack_from(request)[2] & CAN_WAIT) for request in self.mock.seen[CHECK]]
+
+    async def cancel_while_waiting(self, serving: asyncio.Task[Any]) -> None:
+        await until(lambda: self.mock.count(WAIT))
+        serving.cancel()
+        await until(lambda: serving.cancelled() and self.mock.seen[WAIT][-1][16:] == TICKET + bytes(8))
+        self.assertEqual(self.mock.count(CHECK), 1)
+
+    async def test_a_cancelled_fastapi_request_leaves_the_queue(self) -> None:
+        from fastapi import FastAPI
+
+        from tollkeeper.routes.fastapi import RouteLimits, limit
+
+        app = FastAPI()
+        app.add_middleware(RouteLimits)
+        app.get("/", dependencies=[limit("media", **self.settings)])(lambda: None)
+        scope = {"type": "http", "method": "GET", "path": "/", "query_string": b"", "headers": []}
+        await self.cancel_while_waiting(asyncio.create_task(app(scope, asyncio.Queue().get, AsyncMock())))
+
+    async def test_a_cancelled_django_request_leaves_the_queue(self) -> None:
+        from django.test import AsyncRequestFactory
+
+        view = self.django_view(max_delayed=1)
+        await self.cancel_while_waiting(asyncio.create_task(view(AsyncRequestFactory().get("/"))))
+
+    async def test_an_async_django_view_waits_by_default_under_asgi(self) -> None:
+        from django.test import AsyncRequestFactory
+
+        self.mock.script[WAIT] = lambda *_: READY
+        response = await self.django_view()(AsyncRequestFactory().get("/"))
+        self.assertEqual((response.status_code, self.checks_can_wait()), (200, [True, True]))
+        await until(lambda: self.mock.count(RELEASE))
+
+    async def test_an_async_django_view_does_not_block_a_wsgi_server_without_threads(self) -> None:
+        from django.test import RequestFactory
+
+        del self.mock.script[CHECK]
+        await self.django_view()(RequestFactory().get("/"))
+        self.assertEqual(self.checks_can_wait(), [False])

@@ -6,12 +6,9 @@ The middleware also applies to requests from Django's test clients. See the pack
 from __future__ import annotations
 
 import asyncio
-import copy
 import functools
 import inspect
-import time
 from collections.abc import Callable, Mapping
-from concurrent.futures import Future
 from typing import Any
 
 from asgiref.sync import async_to_sync, iscoroutinefunction, markcoroutinefunction, sync_to_async
@@ -20,12 +17,9 @@ from django.core.exceptions import ImproperlyConfigured, MiddlewareNotUsed
 from django.http import HttpRequest
 from django.utils.module_loading import import_string
 
-from .. import forks
-from ..gate import DELAYED_MAX, Check, HeldPermit, Verdict
-from ..routes.django import _denial, _described, _follow
+from ..routes.django import _AsyncPassage, _denial, _described, _follow
 from ..switches import is_off, server_for_tests
-from ..waits import Waiter
-from ..wsgi import Passage, WSGIMiddleware
+from ..wsgi import WSGIMiddleware
 
 __all__ = ["Middleware"]
 
@@ -94,77 +88,6 @@ class Middleware:
         except BaseException as error:
             passage.end(_CALLER_LEFT if isinstance(error, asyncio.CancelledError) else 500)
             raise
-
-
-class _AsyncPassage(Passage):
-    """A non-blocking `Passage`.
-
-    The client runs in the `WSGIMiddleware`'s background thread, because Django may close a request's event loop before
-    the response is complete.
-    """
-
-    def __init__(self, core: WSGIMiddleware, check: Check) -> None:
-        super().__init__(check, Verdict(True, []))
-        self._thread = core._thread()
-        self._max_delayed = DELAYED_MAX if core._max_delayed is None else core._max_delayed
-        # These three fields are accessed only from the client's thread.
-        self._permit: HeldPermit | None = None
-        self._waiter: Waiter[Verdict] | None = None
-        self._has_ended = False
-
-    async def admit(self) -> None:
-        """Check the request, and wait for any delay. Django cancels this coroutine if the caller disconnects."""
-        if self.check.is_repeated:
-            return
-        places = self.check.gate.places
-        can_wait = places.take(self._max_delayed)
-        self.release = functools.partial(self._thread.call_soon, self._release)
-        try:
-            # A disconnect closes the check, so the client's thread needs a copy.
-            deciding = self._thread.submit(self._decide(copy.copy(self.check), can_wait))
-            self.verdict = self.check.verdict = await asyncio.shield(asyncio.wrap_future(deciding))
-            while self.verdict.due_at and (left := self.verdict.due_at - time.monotonic()) > 0:
-                await asyncio.sleep(left)
-        finally:
-            if can_wait:
-                places.free()
-        if not self.verdict.permit:
-            self.release = None
-        if self.verdict.wants_report:
-            self.send_report = self._start_report
-
-    async def report_and_wait(self, status: int) -> None:
-        """Report `status` and wait until the report is counted. Do nothing if the request failed open.
-
-        Waiting is necessary because the caller's next request may reach another process.
-        """
-        if self.send_report and self.verdict.is_decided and self._process == forks.current_process():
-            self.send_report = None
-            await asyncio.shield(asyncio.wrap_future(self._start_report(status)))
-
-    async def _decide(self, check: Check, can_wait: bool) -> Verdict:
-        verdict = await check.gate.admit(self._thread.client, check, can_wait=can_wait, on_wait=self._on_wait)
-        if verdict.permit:
-            self._permit = HeldPermit(self._thread.client, verdict.permit)
-            if self._has_ended:
-                self._permit.release()
-        return verdict
-
-    def _on_wait(self, waiter: Waiter[Verdict]) -> None:
-        self._waiter = waiter
-        if self._has_ended:
-            waiter.stop()
-
-    def _release(self) -> None:
-        self._has_ended = True
-        if self._waiter:
-            self._waiter.stop()
-        if self._permit:
-            self._permit.release()
-
-    def _start_report(self, status: int) -> Future[None]:
-        client, check = self._thread.client, self.check
-        return self._thread.submit(check.gate.report(client, check.attributes, check.costs, status))
 
 
 def _options() -> dict[str, Any]:

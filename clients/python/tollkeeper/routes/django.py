@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import functools
+import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import Future
 from typing import Any
 
 from asgiref.sync import iscoroutinefunction, sync_to_async
 from django.core.exceptions import BadRequest, PermissionDenied, SuspiciousOperation
 from django.http import Http404, HttpRequest, HttpResponse
 
-from .. import paths
+from .. import forks, paths
 from ..answers import Answer
+from ..gate import DELAYED_MAX, Check, HeldPermit, Verdict
 from ..incoming import HTTPRequest
 from ..requests import Amounts, Attributes
+from ..waits import Waiter
 from ..wsgi import Passage, WSGIMiddleware, as_text
 
 View = Callable[..., Any]
@@ -58,6 +63,26 @@ def limit(
                 raise
 
         async def limited_async(request: HttpRequest, *arguments: Any, **named: Any) -> Any:
+            # Under WSGI, a waiting request occupies one of the web server's threads even if its view is async.
+            if not hasattr(request, "scope"):
+                return await limited_in_thread(request, arguments, named)
+            check = middleware._gate.begin(*await sync_to_async(describe)(request))
+            passage = _AsyncPassage(middleware, check)
+            try:
+                await passage.admit()
+                if not passage.verdict.passes:
+                    return await sync_to_async(deny)(request, passage)
+                response = await view(request, *arguments, **named)
+                await passage.report_and_wait(response.status_code)
+                return _follow(request, passage, response)
+            except BaseException as error:
+                try:
+                    await passage.report_and_wait(_status_of(error))
+                finally:
+                    passage.end(_status_of(error))
+                raise
+
+        async def limited_in_thread(request: HttpRequest, arguments: tuple[Any, ...], named: dict[str, Any]) -> Any:
             admitted: list[Passage] = []
 
             def admit() -> None:
@@ -80,6 +105,77 @@ def limit(
         return functools.wraps(view)(limited_async if iscoroutinefunction(view) else limited)
 
     return decorate
+
+
+class _AsyncPassage(Passage):
+    """A non-blocking `Passage`.
+
+    The client runs in the `WSGIMiddleware`'s background thread, because Django may close a request's event loop before
+    the response is complete.
+    """
+
+    def __init__(self, core: WSGIMiddleware, check: Check) -> None:
+        super().__init__(check, Verdict(True, []))
+        self._thread = core._thread()
+        self._max_delayed = DELAYED_MAX if core._max_delayed is None else core._max_delayed
+        # These three fields are accessed only from the client's thread.
+        self._permit: HeldPermit | None = None
+        self._waiter: Waiter[Verdict] | None = None
+        self._has_ended = False
+
+    async def admit(self) -> None:
+        """Check the request, and wait for any delay. Django cancels this coroutine if the caller disconnects."""
+        if self.check.is_repeated:
+            return
+        places = self.check.gate.places
+        can_wait = places.take(self._max_delayed)
+        self.release = functools.partial(self._thread.call_soon, self._release)
+        try:
+            # A disconnect closes the check, so the client's thread needs a copy.
+            deciding = self._thread.submit(self._decide(copy.copy(self.check), can_wait))
+            self.verdict = self.check.verdict = await asyncio.shield(asyncio.wrap_future(deciding))
+            while self.verdict.due_at and (left := self.verdict.due_at - time.monotonic()) > 0:
+                await asyncio.sleep(left)
+        finally:
+            if can_wait:
+                places.free()
+        if not self.verdict.permit:
+            self.release = None
+        if self.verdict.wants_report:
+            self.send_report = self._start_report
+
+    async def report_and_wait(self, status: int) -> None:
+        """Report `status` and wait until the report is counted. Do nothing if the request failed open.
+
+        Waiting is necessary because the caller's next request may reach another process.
+        """
+        if self.send_report and self.verdict.is_decided and self._process == forks.current_process():
+            self.send_report = None
+            await asyncio.shield(asyncio.wrap_future(self._start_report(status)))
+
+    async def _decide(self, check: Check, can_wait: bool) -> Verdict:
+        verdict = await check.gate.admit(self._thread.client, check, can_wait=can_wait, on_wait=self._on_wait)
+        if verdict.permit:
+            self._permit = HeldPermit(self._thread.client, verdict.permit)
+            if self._has_ended:
+                self._permit.release()
+        return verdict
+
+    def _on_wait(self, waiter: Waiter[Verdict]) -> None:
+        self._waiter = waiter
+        if self._has_ended:
+            waiter.stop()
+
+    def _release(self) -> None:
+        self._has_ended = True
+        if self._waiter:
+            self._waiter.stop()
+        if self._permit:
+            self._permit.release()
+
+    def _start_report(self, status: int) -> Future[None]:
+        client, check = self._thread.client, self.check
+        return self._thread.submit(check.gate.report(client, check.attributes, check.costs, status))
 
 
 def _described(request: HttpRequest) -> HTTPRequest:

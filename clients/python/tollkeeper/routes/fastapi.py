@@ -73,7 +73,12 @@ def limit(
         request = middleware._request(connection.scope, relay.receive)
         checking = asyncio.create_task(middleware._serve(request, relay.receive, relay.send, go_on, given, amounts))
         relay.checks.append(checking)
-        await asyncio.wait([checking, passed], return_when=asyncio.FIRST_COMPLETED)
+        try:
+            await asyncio.wait([checking, passed], return_when=asyncio.FIRST_COMPLETED)
+        except asyncio.CancelledError:
+            # `asyncio.wait` does not cancel the tasks that it waits for.
+            checking.cancel()
+            raise
         if not passed.done():
             checking.result()
             # The denial has already been sent. The exception only stops the route from running.
