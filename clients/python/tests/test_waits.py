@@ -6,9 +6,10 @@ import signal
 import struct
 import threading
 import unittest
+from collections.abc import Callable
 from unittest.mock import patch
 
-from tollkeeper import ASGIMiddleware, AsyncClient, Client, connection, waits
+from tollkeeper import Answer, ASGIMiddleware, AsyncClient, Client, connection, waits
 from tollkeeper.answers import WAITING, Code
 from tollkeeper.requests import ANSWER, CHECK, HEADER, MAY_FORGET_ID, RELEASE, RESUMED, SESSION, WAIT
 
@@ -68,6 +69,37 @@ class Waits(unittest.IsolatedAsyncioTestCase):
         self.script_checks(error(Code.UNKNOWN_OUTCOME), PROVISIONAL, error(Code.STALE_SEQUENCE), with_permit())
         self.assertFalse(await self.check())
         self.assertEqual((self.sequences(), self.mock.count(SESSION)), ([1, 1, 1], 1))
+
+    async def check_past_a_slow_node(self) -> tuple[asyncio.Task[Answer], Callable[[], None]]:
+        """Return a check whose first try has timed out, and a function that answers that try with a permit."""
+        slow = await Mock().start(self)
+        slow.script[CHECK] = lambda *_: None
+        self.client = AsyncClient(f"{slow.address},{self.mock.address}", timeout=PATIENCE, log=self.log)
+        self.addAsyncCleanup(self.client.close)
+        self.client._try_timeout = 0.5
+        check = self.check()
+        await until(lambda: slow.count(CHECK))
+        self.client._try_timeout = 10 * PATIENCE
+        return check, lambda: slow.writers[-1].write(answer_to(slow.seen[CHECK][0], with_permit()))
+
+    async def test_a_late_permit_ends_the_current_wait(self) -> None:
+        self.mock.script[CHECK] = lambda request, _: with_permit() if is_resumed(request) else PROVISIONAL
+        check, win = await self.check_past_a_slow_node()
+        await until(lambda: self.mock.count(WAIT))
+        win()
+        await until(check.done)
+        await self.client.close()
+        self.assertEqual((check.result().permit.id, self.sequences(), self.mock.count(RELEASE)), (PERMIT, [1, 1], 0))
+
+    async def test_a_late_permit_before_the_denial_skips_one_wait(self) -> None:
+        self.mock.script[CHECK] = lambda request, _: PROVISIONAL if is_resumed(request) else None
+        _, win = await self.check_past_a_slow_node()
+        await until(lambda: self.mock.count(CHECK))
+        win()
+        await until(lambda: self.client._connections[0].is_closed)
+        self.mock.writers[0].write(answer_to(self.mock.seen[CHECK][0], PROVISIONAL))
+        await until(lambda: self.mock.count(WAIT))
+        self.assertEqual(self.sequences(), [1, 1])
 
     async def test_a_cancelled_check_leaves_the_queue(self):
         check = self.check()

@@ -139,6 +139,8 @@ class _Tries:
     has_ended: bool = False
     result: object = None
     late: tuple[Answer, ...] = ()
+    has_won: bool = False  # A late answer has brought a permit since the waiter's latest attempt began.
+    on_win: Callable[[], None] | None = None
     process: forks.Process = field(default_factory=forks.current_process)
 
 
@@ -630,6 +632,10 @@ class AsyncClient:
             self._give_back(answer, tries)
         else:
             tries.late += (answer,)
+            if answer.permit:
+                tries.has_won = True
+                if tries.on_win:
+                    tries.on_win()
 
     def _give_back(self, late: Answer, tries: _Tries) -> None:
         """Ends the lease in a late answer, unless another try has brought the same one to the caller."""

@@ -57,8 +57,7 @@ class Waiter(Generic[T]):
     def stop(self) -> None:
         """End the wait with the latest denial. An attempt in flight still finishes, and may return a permit."""
         self.has_ended = True
-        if self._response and not self._response.done():
-            self._response.set_exception(ConnectionAbortedError("the check no longer waits"))
+        self._interrupt()
 
     async def decide(self) -> T:
         """Return the decision, or the latest provisional denial if there is none. A waiter never fails open."""
@@ -75,6 +74,8 @@ class Waiter(Generic[T]):
                 next_attempt_at = time.monotonic() + ATTEMPT_INTERVAL_MIN
                 if self._has_moved():
                     self._queued.leave()
+                if self._queued.kept:
+                    self._queued.kept.has_won = False
                 try:
                     decision = await client._perform(self._api, self._resumed_request, kept=self._queued.kept)
                 except Queued as queued:
@@ -97,6 +98,10 @@ class Waiter(Generic[T]):
         denial: T = self._queued.denial
         return denial
 
+    def _interrupt(self) -> None:
+        if self._response and not self._response.done():
+            self._response.set_exception(ConnectionAbortedError("the check no longer waits"))
+
     def _may_wait(self) -> bool:
         is_stopped = self.has_ended or self._client._is_closing
         return not is_stopped and time.monotonic() < self._ends_at and self._process == forks.current_process()
@@ -110,10 +115,15 @@ class Waiter(Generic[T]):
         return replace(request, tail=request.tail + self._queued.ticket, flags=request.flags | RESUMED)
 
     async def _wait_until_ready(self) -> None:
-        """Send WAITs until the next attempt is due. A retired connection ends this, so waiters follow the client."""
+        """Send WAITs until the next attempt is due. A retired connection ends this, so waiters follow the client.
+
+        A late permit also ends this, because the next attempt keeps the request id, and so gets the same permit.
+        """
         connection, timeout = self._queued.connection, self._client._try_timeout
         request = requests.wait(self._queued.ticket, timeout)
-        while connection.takes_requests and self._may_wait():
+        if kept := self._queued.kept:
+            kept.on_win = self._interrupt
+        while connection.takes_requests and self._may_wait() and not (kept and kept.has_won):
             sent_at = time.monotonic()
             try:
                 self._response = connection.send(request, ends_at=sent_at + timeout)
