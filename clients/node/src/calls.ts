@@ -375,7 +375,8 @@ export class Calls {
         this.handleFailure(call, link, failure);
       },
     };
-    if (link.isLocal || !this.preference.takeTurn(op, link.node.address, call.sentAt)) {
+    // A resumed check is no leader probe, because NOT_LEADER would remove it from its queue.
+    if (link.isLocal || waiter || !this.preference.takeTurn(op, link.node.address, call.sentAt)) {
       link.connection.send(op, flags, write, receiver);
       return;
     }

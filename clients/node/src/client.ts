@@ -24,6 +24,12 @@ export interface CheckOptions {
    * If a concurrency limit has a `delay`, `check` also waits for a permit before it resolves.
    */
   canWait?: boolean | undefined;
+  /**
+   * Cancels the wait for a permit: the check leaves the queue, and rejects with the signal's
+   * reason. A check that is decided without waiting still resolves, unless the signal was aborted
+   * before the call. Applies only to `check`.
+   */
+  signal?: AbortSignal | undefined;
 }
 
 /**
@@ -47,7 +53,16 @@ export class Client {
 
   /** Checks a request against its limits, and charges the limits if the request is allowed. */
   async check(attributes?: Attributes, options: CheckOptions = {}): Promise<Decision> {
-    return this.decision(await this.calls.decide(question(Op.check, attributes, options)));
+    const { signal } = options;
+    signal?.throwIfAborted();
+    const asked = question(Op.check, attributes, options);
+    if (signal) asked.caller = { signal };
+    try {
+      return this.decision(await this.calls.decide(asked));
+    } catch (error) {
+      signal?.throwIfAborted();
+      throw error;
+    }
   }
 
   /** Returns the decision that `check` would make, without charging anything. */

@@ -21,7 +21,7 @@ const WAITERS_MAX = 10_000;
 /** The minimum interval between the WAITs of one check, in case a server never holds them. */
 const WAIT_INTERVAL_MS_MIN = 10;
 
-/** An object that tells when the caller of an HTTP request leaves. */
+/** An object that tells when the caller of a check leaves. */
 export type Caller = Exchange | Upgrade | { signal: AbortSignal };
 
 /** A check's place in the queue of the node that sent `denial`. */
@@ -72,6 +72,8 @@ export class Waiter {
   readonly result: Promise<answers.Verdict>;
   private isStopped = false;
   private hasCallerLeft = false;
+  /** Whether `wake` was called since the latest attempt began. */
+  private isWoken = false;
   private waitSentAt = -Infinity;
   /** Ends the wait for the response to the current WAIT. */
   private interrupt: (() => void) | undefined;
@@ -84,8 +86,9 @@ export class Waiter {
     this.result = this.run();
   }
 
-  /** Makes the next attempt without waiting for the response to the current WAIT. */
+  /** Makes the next attempt without waiting for the response to a WAIT. */
   wake(): void {
+    this.isWoken = true;
     this.interrupt?.();
   }
 
@@ -128,6 +131,7 @@ export class Waiter {
     const { calls, question } = this;
     const attempt = { ...question, flags: question.flags | Flag.resumed, waiter: this };
     while (await this.waitForTurn()) {
+      this.isWoken = false;
       const { link, ticket } = this.place;
       if (calls.nodes.link?.connection !== link.connection) leaveQueue(link.connection, ticket);
       try {
@@ -147,7 +151,7 @@ export class Waiter {
     for (;;) {
       const pauseMs = this.waitSentAt + WAIT_INTERVAL_MS_MIN - performance.now();
       if (pauseMs > 0) await sleep(pauseMs);
-      const isReady = this.isStopped || (await this.sendWait());
+      const isReady = this.isStopped || this.isWoken || (await this.sendWait());
       // Follow the client to the leader, whose own waiters would otherwise win every permit.
       const hasMoved = nodes.isExact && nodes.link?.connection !== this.place.link.connection;
       if (isReady || hasMoved) return !this.isStopped;

@@ -11,6 +11,7 @@ import { answering, clientOf, error, mock, until, vector } from "./mock.mjs";
 
 const TICKET = Buffer.from("ffeeddccbbaa9988", "hex");
 const CAN_WAIT = { canWait: true };
+const LOG_INDEX_AT = 32;
 const silent = () => {};
 const isResumed = (check) => (check.readUInt16LE(6) & Flag.resumed) !== 0;
 const sequence = (check) => check.readBigUInt64LE(49);
@@ -106,4 +107,47 @@ test("a waiter keeps the permit of a late response to its request id", async (t)
   assert.ok((await decision).permit);
   await sleep(50);
   assert.deepEqual([...slow.seen.release, ...next.seen.release], []);
+});
+
+test("a late permit during an attempt skips one WAIT", async (t) => {
+  const slow = await mock(t, { check: silent });
+  const responses = [provisionalDenial(), undefined, provisionalDenial()];
+  const waits = [waitAnswer(1)];
+  const next = await mock(t, { check: () => responses.shift(), wait: () => waits.shift() });
+  const client = clientOf(t, [slow, next], { timeoutMs: 3000 });
+  void client.check({}, CAN_WAIT);
+  await until(() => next.seen.check.length === 2);
+  slow.sockets[0].write(answering(slow.seen.check[0], vector("answer_permit")));
+  await sleep(50);
+  next.sockets[0].write(answering(next.seen.check[1], provisionalDenial()));
+  await until(() => next.seen.wait.length === 2);
+  assert.equal(next.seen.check.length, 3);
+  await client.close();
+});
+
+test("an aborted check leaves the queue, and rejects with the signal's reason", async (t) => {
+  const server = await mock(t, { check: provisionalDenial, wait: silent });
+  const client = clientOf(t, server);
+  const caller = new AbortController();
+  const check = () => client.check({}, { ...CAN_WAIT, signal: caller.signal });
+  const isReason = (reason) => reason === caller.signal.reason;
+  const rejected = assert.rejects(check, isReason);
+  await until(() => server.seen.wait.length === 1);
+  caller.abort();
+  await until(() => server.seen.wait.some(leavesQueue));
+  await rejected;
+  await assert.rejects(check, isReason);
+  assert.equal(server.seen.check.length, 1);
+});
+
+test("a resumed check is never a leader probe", async (t) => {
+  const counted = provisionalDenial();
+  counted.writeBigUInt64LE(1n, LOG_INDEX_AT);
+  const responses = [...Array(20).fill(counted), vector("answer_permit"), vector("answer_permit")];
+  const server = await mock(t, { check: () => responses.shift(), wait: () => waitAnswer(1) });
+  const client = clientOf(t, [server, await mock(t)]);
+  await client.check({}, CAN_WAIT);
+  await client.check({}, CAN_WAIT);
+  const probes = server.seen.check.filter((check) => check.readUInt16LE(6) & Flag.noForward);
+  assert.deepEqual(probes.map(isResumed), [false]);
 });
