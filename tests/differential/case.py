@@ -8,6 +8,7 @@ import random
 import re
 import shutil
 import subprocess
+import time
 from collections import namedtuple
 from contextlib import closing, contextmanager
 from http.client import HTTPException
@@ -24,6 +25,8 @@ API_WITH_TOTALS = "shop"
 STEPS = 600
 FIRST_STEPS = 80
 ATTEMPTS_MAX = 200
+# A node notices its leader at a timer tick. Before that tick, a long step of the clock would look like an outage.
+FIRST_TICK_MS = 100
 FRONTENDS = {"binary": BinaryFrontend, "json": JsonFrontend, "forward-auth": ForwardAuthFrontend, "redis": RedisFrontend,
              "envoy": EnvoyFrontend, "admin": AdminFrontend}
 # The metrics that measure the machine or real time, or count work that a node does on its own schedule.
@@ -160,6 +163,10 @@ class Frontends:
 def send(node, apis, steps, ids, keeps):
     observations = []
     with closing(Frontends(node, ids)) as frontends:
+        if node.is_cluster:
+            frontends.advance(FIRST_TICK_MS)
+            # The timer waits in real time.
+            time.sleep(2 * FIRST_TICK_MS / 1000)
         for step in steps:
             if not keeps(step, apis):
                 continue

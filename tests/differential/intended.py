@@ -65,7 +65,20 @@ def disables_kept_limit_for_all_keys(step, api):
         "keep" in limit and override["limit"] in (name, "*") for name, limit in api["limit"].items())
 
 
+def is_flagless_check_with_zero_cost_or_own_calendar(request, api):
+    has_no_flags = request.get("options") == [] and not request.get("can_wait") and "id" not in request
+    return request["op"] == "check" and has_no_flags and any(
+        0 in entries(limit.get("cost")) or "keep" in limit and "attr." in f"{limit.get('anchor')} {limit.get('tz')}"
+        for limit in api["limit"].values())
+
+
 INTENDED = [
+    Intended(
+        name="binary check without flags",
+        reason="A standalone 0.6.0 had a separate path for these checks, which contradicted its path for all other checks.",
+        upgrade_note="A binary check without flags now behaves like any other",
+        steps=is_flagless_check_with_zero_cost_or_own_calendar,
+    ),
     Intended(
         name="unlimited limit without its key",
         reason="0.5.0 allowed a check without the key of a limit that only meters, and 0.6.0 rejected that check.",

@@ -1,4 +1,4 @@
-//! Tests that a deadline that is met changes no reply, metric or log line.
+//! Tests that a check without flags behaves like any other.
 
 use tollkeeper_engine::test_effort::tiered;
 use tollkeeper_platform::metrics::cells::OutcomeLabel;
@@ -132,4 +132,52 @@ proptest! {
         prop_assert_eq!(without_log_position(&without.0), without_log_position(&with.0));
         prop_assert_eq!(without, with);
     }
+}
+
+/// Sends a check without flags to the API `a`, with `day` as every value. Returns the binding limit.
+fn check_without_flags(client: &mut TestClient, service: &Service, day: &str) -> Option<u16> {
+    let loaded = service.loaded();
+    let handle = loaded.policy.find_handle("a", None).unwrap();
+    let values = vec![Some(day.as_bytes()); handle.slots().len()];
+    let check = Check {
+        intent: Intent::Charge,
+        form: Form::TERSE,
+        tied: false,
+        no_forward: false,
+        handle: handle.number(),
+        layout: handle.layout(),
+        id: None,
+        deadline_nanos: None,
+        costs: List::EMPTY,
+        values: Sparse::from(&values[..]),
+    };
+    reply_to(client, &Request::Check(check), |response| match response {
+        Response::Check(answer) => answer.terse.binding,
+        other => panic!("{other:?}"),
+    })
+}
+
+#[test]
+fn a_limit_that_a_check_does_not_charge_can_be_binding() {
+    let limit = "limit.l = { fixed = '5/min', cost.attr.day = { '1' = 0, '*' = 1 } }";
+    let service = service_with(&format!("schema = 1\n[api.a]\n{limit}"), 1000);
+    let mut client = TestClient::new(&service);
+    client.send(&hello());
+    assert_eq!(check_without_flags(&mut client, &service, "1"), Some(0));
+}
+
+#[test]
+fn a_check_is_billed_to_the_window_of_its_own_anchor() {
+    let limit = "limit.l = { calendar = '9/month', anchor = 'attr.day', keep = '400day' }";
+    let service = service_with(&format!("schema = 1\n[api.a]\n{limit}"), 1000);
+    let mut client = TestClient::new(&service);
+    client.pass(100 * 86_400 * 1_000_000_000);
+    client.send(&hello());
+    for day in ["1", "15", "1", "15"] {
+        check_without_flags(&mut client, &service, day);
+    }
+
+    let totals = service.state().totals().snapshot();
+    let all = totals.customers().flat_map(|(_, customer)| customer.totals.iter());
+    assert_eq!(all.map(|total| total.units).collect::<Vec<_>>(), [2, 2]);
 }
