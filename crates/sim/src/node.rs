@@ -75,6 +75,8 @@ pub(super) struct Node {
 
 /// One incarnation of a node.
 pub(super) struct RunningNode {
+    /// Dropped first, because its tasks still use the cluster node when they are dropped.
+    runtime: tokio::runtime::Runtime,
     pub(super) cluster_node: Arc<ClusterNode>,
     pub(super) host: Arc<SimHost>,
     /// Set when a log write fails. The node must then stop.
@@ -84,7 +86,6 @@ pub(super) struct RunningNode {
     pub(super) decider: Arc<SharedDecider>,
     pub(super) http_decider: Arc<SharedDecider>,
     clocks: Arc<SimClocks>,
-    runtime: tokio::runtime::Runtime,
 }
 
 /// Returns the initial Raft node id of the node with this index.
@@ -273,6 +274,8 @@ impl Node {
         let Some(process) = self.process.take() else { return };
         process.install_clock();
         let service = Arc::clone(process.host.service());
+        // The service has only a weak reference to its cluster node.
+        let _cluster_node = Arc::clone(&process.cluster_node);
         let is_graceful = process.has_left.load(Ordering::Relaxed);
         let gaps = service
             .deferred_writes()
