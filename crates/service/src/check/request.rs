@@ -32,6 +32,8 @@ mod api_restrictions;
 
 mod request_rate;
 
+mod wait_stage;
+
 mod waiting;
 
 use core::ops::{Deref, Range};
@@ -69,7 +71,8 @@ pub(super) use no_capacity::RefusedItem;
 pub use outcome::{ItemOutcome, LogPosition, PartOutcome};
 pub use request_rate::RequestRate;
 pub use resolve::ServiceView;
-pub use waiting::{NextAttempt, Ticket, WaitStage};
+pub use wait_stage::{NextAttempt, WaitStage};
+pub use waiting::Ticket;
 
 /// A callback that lends the request behind the charge at a given index to a visitor.
 pub(super) type WithRequest<'a> = &'a dyn Fn(usize, &mut dyn FnMut(&Request<'_>));

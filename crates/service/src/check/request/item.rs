@@ -12,7 +12,7 @@ use tollkeeper_policy::Resolved;
 
 use crate::CheckError;
 
-use super::waiting::{NextAttempt, WaitStage};
+use super::wait_stage::{NextAttempt, WaitStage};
 
 /// How often an item is retried unchanged after the table was full, if all its counters appear to
 /// exist. Another request may have just created them.

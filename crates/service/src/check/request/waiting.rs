@@ -22,6 +22,7 @@ use tollkeeper_policy::Handle;
 
 use crate::{CheckError, LoadedPolicy};
 
+use super::wait_stage::{NextAttempt, WaitStage};
 use super::{ItemStage, ItemView, Requests};
 
 /// The cluster time at which a check arrived, in nanoseconds, made unique. It orders the waiters, and
@@ -37,27 +38,6 @@ impl Ticket {
     pub(in crate::check) fn age(self, now: Timestamp) -> Option<Nanos> {
         (self != Self::REFUSED).then(|| now.since(Timestamp::from_nanos(self.0)))
     }
-}
-
-/// Which attempt of a check that may wait an item is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WaitStage {
-    /// The check has just arrived, and may still fall back like any other.
-    First,
-    /// The check is waiting, and must not overtake other waiters.
-    Queued,
-    /// The check is waiting, and the queue has set permits aside for it.
-    Turn,
-    /// The wait is over, so this attempt decides.
-    Last,
-}
-
-/// When a check with a provisional denial is decided again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NextAttempt {
-    WhenPermitIsFree,
-    /// The check cannot wait, but its costs with `charge = "always"` have yet to be charged.
-    Now,
 }
 
 impl Requests {
