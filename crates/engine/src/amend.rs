@@ -2,6 +2,7 @@
 
 use core::num::NonZeroU32;
 
+use super::rules::{self, RulesVersion};
 use super::time::{Timestamp, WindowTime};
 
 /// An earlier charge, described well enough to tell how much of it can still be refunded.
@@ -37,6 +38,9 @@ pub enum Amend {
         /// The time of the charge in calendar seconds. If known, it determines the window to
         /// refund.
         charged_second: Option<NonZeroU32>,
+        /// Whether a node undoes a charge that the log has applied. Unlike a caller's refund, such
+        /// a refund never precedes its charge. Requires `charged_second`.
+        is_correction: bool,
     },
     /// Sets the number of used units. The number is clamped to the quota, except for a level, which
     /// must reflect actual usage.
@@ -45,7 +49,26 @@ pub enum Amend {
 
 impl Amend {
     pub const fn refund(units: u64, charged_at: Timestamp) -> Self {
-        Self::Refund { units, charged_at, charged_second: None }
+        Self::dated_refund(units, charged_at, None)
+    }
+
+    pub const fn dated_refund(
+        units: u64,
+        charged_at: Timestamp,
+        charged_second: Option<NonZeroU32>,
+    ) -> Self {
+        Self::Refund { units, charged_at, charged_second, is_correction: false }
+    }
+
+    /// Returns a node's refund of a charge that the log has applied.
+    pub(crate) fn correction(
+        units: u64,
+        charged_at: Timestamp,
+        charged_second: Option<NonZeroU32>,
+        version: RulesVersion,
+    ) -> Self {
+        let is_correction = charged_second.is_some() && version >= rules::MARKED_CORRECTIONS;
+        Self::Refund { units, charged_at, charged_second, is_correction }
     }
 
     /// Returns whether the usage changes by a number of units that the caller has specified.

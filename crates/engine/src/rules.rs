@@ -109,6 +109,8 @@ pub const GRACE_PERIOD: RulesVersion = RulesVersion(11);
 pub(crate) const UNRECORDED_CORRECTIONS: RulesVersion = GRACE_PERIOD;
 /// A late charge that gets no total leaves a gap at the time of its request.
 pub(crate) const LATE_REFUSAL_TIMES: RulesVersion = GRACE_PERIOD;
+/// A node's correction skips a current total that does not exist, because the charge is not in it.
+pub(crate) const MARKED_CORRECTIONS: RulesVersion = GRACE_PERIOD;
 
 impl RulesVersion {
     pub const fn for_apply_version(apply_version: u8) -> Self {

@@ -19,6 +19,7 @@ const KIND_ADD_COST: u8 = 4;
 const KIND_REFUND: u8 = 5;
 const KIND_LATE: u8 = 6;
 const KIND_DATED_REFUND: u8 = 7;
+const KIND_CORRECTION: u8 = 8;
 
 pub(super) fn encode_amendment(amend: Amend, out: &mut Vec<u8>) {
     let (kind, words): (u8, &[u64]) = match amend {
@@ -27,12 +28,13 @@ pub(super) fn encode_amendment(amend: Amend, out: &mut Vec<u8>) {
         Amend::Set(units) => (KIND_SET, &[units]),
         // The decoder reads a first word for every kind, and ignores this one.
         Amend::AddCost => (KIND_ADD_COST, &[0]),
-        Amend::Refund { units, charged_at, charged_second: None } => {
+        Amend::Refund { units, charged_at, charged_second: None, .. } => {
             (KIND_REFUND, &[units, charged_at.as_nanos()])
         }
         Amend::Late(at) => (KIND_LATE, &[at.aligned.as_nanos(), at.calendar.as_nanos()]),
-        Amend::Refund { units, charged_at, charged_second: Some(second) } => {
-            (KIND_DATED_REFUND, &[units, charged_at.as_nanos(), second.get().into()])
+        Amend::Refund { units, charged_at, charged_second: Some(second), is_correction } => {
+            let kind = if is_correction { KIND_CORRECTION } else { KIND_DATED_REFUND };
+            (kind, &[units, charged_at.as_nanos(), second.get().into()])
         }
     };
 
@@ -55,13 +57,18 @@ pub(super) fn decode_amendment(bytes: &mut &[u8]) -> Result<Amend, Malformed> {
             aligned: UtcTime::from_nanos(first_word),
             calendar: UtcTime::from_nanos(word()?),
         }),
-        KIND_DATED_REFUND => {
+        KIND_DATED_REFUND | KIND_CORRECTION => {
             let charged_at = Timestamp::from_nanos(word()?);
             let charged_second = word()?;
             let charged_on = u32::try_from(charged_second).ok().and_then(NonZeroU32::new);
             let charged_on =
                 charged_on.ok_or_else(|| malformed("the timestamp of a refund", charged_second))?;
-            Amend::Refund { units: first_word, charged_at, charged_second: Some(charged_on) }
+            Amend::Refund {
+                units: first_word,
+                charged_at,
+                charged_second: Some(charged_on),
+                is_correction: kind == KIND_CORRECTION,
+            }
         }
         other => return Err(malformed("the kind of an amendment", other)),
     })

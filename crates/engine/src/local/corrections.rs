@@ -103,7 +103,8 @@ impl Correction {
                 let units = charges.first().map_or(0, |charge| charge.cost);
                 let charged_second =
                     window.and_then(|window| NonZeroU32::new(span.clamp_to(window).to));
-                let amend = Amend::Refund { units, charged_at, charged_second };
+                let amend =
+                    Amend::correction(units, charged_at, charged_second, totals.rules_version());
                 (Command::Amend { charges: count, amend, id: None }, None)
             }
             Self::Revoke { id, is_replay, .. } => {

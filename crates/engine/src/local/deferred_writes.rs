@@ -230,11 +230,7 @@ impl LocalFallback {
                 else {
                     break;
                 };
-                let amend = Amend::Refund {
-                    units: 0,
-                    charged_at: at,
-                    charged_second: NonZeroU32::new(second),
-                };
+                let amend = Amend::dated_refund(0, at, NonZeroU32::new(second));
                 let command = Command::Amend { charges: charges.len() as u16, amend, id: Some(id) };
                 batch.push(command, Operands { charges: &charges, ..Operands::default() });
             }

@@ -300,11 +300,8 @@ impl State {
 
         for paid in &self.billing.refunds_for_revocation(charges, completed.payers) {
             let charged_second = NonZeroU32::new(completed.completed_second);
-            let refund = Amend::Refund {
-                units: paid[0].cost,
-                charged_at: completed.completed_at,
-                charged_second,
-            };
+            let (units, version) = (paid[0].cost, self.rules_version());
+            let refund = Amend::correction(units, completed.completed_at, charged_second, version);
             if let refused @ Outcome::Refused(_) = self.amend(paid, refund, pinned, clock, details)
             {
                 return refused;

@@ -134,10 +134,7 @@ impl Idempotency<'_> {
         // `charged_at` is in cluster time, which refills quotas. `charged_second` is the same
         // moment in calendar time, which dates totals.
         let ago = now.calendar() - charged;
-        Ok(Amend::Refund {
-            units,
-            charged_at: Timestamp::from_nanos(now.time.as_nanos().saturating_sub(ago.get())),
-            charged_second: NonZeroU32::new(to_epoch_secs(charged)),
-        })
+        let charged_at = Timestamp::from_nanos(now.time.as_nanos().saturating_sub(ago.get()));
+        Ok(Amend::dated_refund(units, charged_at, NonZeroU32::new(to_epoch_secs(charged))))
     }
 }

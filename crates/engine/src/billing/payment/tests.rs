@@ -145,7 +145,7 @@ fn a_refund_for_yesterday_goes_to_the_grant_that_paid_last_then() {
     shop.pass(100);
     shop.check(50).unwrap();
     let charged_second = core::num::NonZeroU32::new(MIDNIGHT - 60);
-    shop.amend(Amend::Refund { units: 30, charged_at: Default::default(), charged_second });
+    shop.amend(Amend::dated_refund(30, Default::default(), charged_second));
     assert_eq!((shop.breakdown().expired, shop.breakdown().balance), (20, 450));
 }
 
@@ -362,7 +362,7 @@ fn refunds_for_two_closed_windows_each_reach_their_last_link() {
     }
     for (day, rank) in [(0, 2), (1, 2), (0, 0)] {
         let charged_second = core::num::NonZeroU32::new(MIDNIGHT - 60 + day * DAY);
-        shop.amend(Amend::Refund { units: 20, charged_at: Default::default(), charged_second });
+        shop.amend(Amend::dated_refund(20, Default::default(), charged_second));
         let changed: Vec<u64> = shop.details.adjustments.iter().map(|link| link.key).collect();
         assert_eq!(changed, [key(rank).short()]);
     }

@@ -58,6 +58,14 @@ impl TotalsWriter {
             self.record_missed_correction(charge.key, amend, delta, now);
             return None;
         }
+        // The charge has got no total, so there is nothing to refund. Only the total of a past window
+        // may have existed and been deleted.
+        if matches!(amend, Amend::Refund { is_correction: true, .. })
+            && delta.window.is_some_and(|window| to_epoch_secs(now.calendar()) < window.ends_at)
+            && self.series_of_total(charge.key, delta.window).is_none()
+        {
+            return None;
+        }
         self.add(charge, delta, now, growth_budget)
     }
 

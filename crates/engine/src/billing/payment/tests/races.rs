@@ -73,7 +73,7 @@ impl Shop {
         }
         let links = &links;
         let charged_second = NonZeroU32::new(second);
-        let amend = Amend::Refund { units, charged_at: self.now.time, charged_second };
+        let amend = Amend::dated_refund(units, self.now.time, charged_second);
         self.apply(Command::Amend { charges: links.len() as u16, amend, id: None }, links, None);
     }
 
@@ -274,6 +274,18 @@ fn a_late_charge_without_a_total_leaves_a_gap_at_the_time_of_its_request() {
     let refused = head.series[&SeriesId(1)].record.refused.within(TODAY);
     let spans: Vec<Span> = refused.map(|gap| gap.span).collect();
     assert_eq!(spans, [Span { from: second, to: second + 30 }]);
+}
+
+#[test]
+fn undoing_a_charge_that_got_no_total_refunds_no_total() {
+    for id in [None, Some(idempotency_key())] {
+        let mut shop = clustered([10, 100], 0);
+        shop.details.growth_budget.totals = GrowthBudget::NONE.totals;
+        let plan = [shop.links(4)[0].without_chain()];
+        let corrections = shop.charge_denied(&plan, id);
+        shop.correct(&corrections);
+        assert_eq!(shop.totals()[0], [0, 0, 0], "{id:?}");
+    }
 }
 
 #[test]
