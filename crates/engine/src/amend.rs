@@ -2,6 +2,7 @@
 
 use core::num::NonZeroU32;
 
+#[cfg(not(table_model))]
 use super::rules::{self, RulesVersion};
 use super::time::{Timestamp, WindowTime};
 
@@ -61,6 +62,7 @@ impl Amend {
     }
 
     /// Returns a node's refund of a charge that the log has applied.
+    #[cfg(not(table_model))]
     pub(crate) fn correction(
         units: u64,
         charged_at: Timestamp,
