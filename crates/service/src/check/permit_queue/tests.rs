@@ -392,7 +392,7 @@ async fn a_wait_ends_on_time_while_its_attempt_is_in_the_log() {
     assert_eq!(timeout(Duration::from_millis(550), waiter).await.unwrap().unwrap(), None);
 }
 
-/// Regression test: the caller's deadline moved with cluster time, which stands still in this test.
+/// Regression test: the caller's deadline moved with cluster time, which is paused in this test.
 #[tokio::test(start_paused = true)]
 async fn a_late_attempt_ends_before_the_caller_times_out() {
     let node = Node::new(SLOTS, true);
