@@ -83,6 +83,14 @@ fn command() -> impl Strategy<Value = (Command, Vec<Charge>)> {
             Amend::Late(WindowTime { aligned, calendar })
         }),
         any::<(u64, u64)>().prop_map(|(units, at)| Amend::refund(units, Timestamp::from_nanos(at))),
+        (any::<[u64; 2]>(), 1..=u32::MAX, any::<bool>()).prop_map(
+            |([units, at], second, is_correction)| Amend::Refund {
+                units,
+                charged_at: Timestamp::from_nanos(at),
+                charged_second: second.try_into().ok(),
+                is_correction,
+            }
+        ),
     ];
     prop_oneof![
         4 => (charges(), id()).prop_map(|(charges, id)| {
