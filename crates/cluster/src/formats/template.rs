@@ -39,7 +39,12 @@ pub(super) fn has_same_template(first: &Charge, second: &Charge) -> bool {
     first.limit == second.limit
         && first.effect == second.effect
         && first.on == second.on
-        && first.quota == second.quota
+        // The derived comparison is too large to be inlined, so the common kinds come first.
+        && match (&first.quota, &second.quota) {
+            (Quota::Bucket(first), Quota::Bucket(second)) => first == second,
+            (Quota::Calendar(first), Quota::Calendar(second)) => first == second,
+            (first, second) => first == second,
+        }
 }
 
 pub(super) fn encode_template(charge: &Charge, out: &mut Vec<u8>) {

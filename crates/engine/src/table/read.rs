@@ -26,7 +26,7 @@ use super::charges::{check_charge_count, check_window, decision, reading, total_
 use super::prefetch::prefetch;
 use super::slot::{Payload, SlotId, WordState};
 use super::stack_vec::StackVec;
-use super::{DecisionClock, Pinned};
+use super::{DecisionClock, Pinned, probe};
 
 /// The number of charges that are prefetched together.
 const STEP: usize = 8;
@@ -237,10 +237,13 @@ impl Pinned<'_> {
     /// Returns whether some of the counters have wide state.
     #[inline(always)]
     fn prefetch_slots(&self, charges: &[Charge]) -> bool {
+        // The compiler would load these again after each atomic load.
+        let (shards, layout) = (&*self.table.shards, self.table.layout);
         let mut has_wide = false;
         for charge in charges {
             // A charge without a counter has a key too, and is too rare to be worth a test.
-            self.prefetch(charge.key);
+            let shard = &shards[probe::shard(charge.key.high, layout.shard_bits)];
+            shard.home(charge.key, layout, &self.guard).prefetch();
             has_wide |= charge.quota.is_wide();
         }
         has_wide
