@@ -231,6 +231,7 @@ impl Quota {
         }
     }
 
+    #[inline(always)]
     pub(crate) fn fill_wide(&self, cell: Cell, now: Now) -> Fill {
         match self {
             Self::Bucket(bucket) => bucket.fill_wide(cell, now),
@@ -255,6 +256,7 @@ impl Quota {
         }
     }
 
+    #[inline]
     pub(crate) fn wide(&self, fill: Fill, now: Now) -> Cell {
         match (self, fill) {
             (Self::Bucket(bucket), Fill::Bucket { backlog }) => bucket.wide(backlog, now),
@@ -267,7 +269,7 @@ impl Quota {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn fits(&self, fill: Fill, cost: u64) -> bool {
         match (self, fill) {
             (Self::Bucket(bucket), Fill::Bucket { backlog }) => bucket.fits(backlog, cost),

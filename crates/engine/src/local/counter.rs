@@ -111,6 +111,7 @@ impl FallbackCounter {
     }
 
     /// Returns the sum of the table's fill and this counter's.
+    #[inline]
     pub(super) fn read(&self, LocalCharge { replicated, .. }: &LocalCharge, now: Now) -> Fill {
         if let Some((ring, sliding)) = self.ring() {
             return combine_with_ring(replicated.fill, ring, sliding.units(), replicated.cost, now);

@@ -48,12 +48,18 @@ impl Hash for CounterId {
     }
 }
 
-/// Sorts the least used first, and then the oldest.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy)]
 struct EvictionCandidate {
     uses: u32,
     serial: u64,
     id: CounterId,
+}
+
+impl EvictionCandidate {
+    /// Sorts the least used first, and then the oldest. One number compares without a branch.
+    fn sort_key(&self) -> u128 {
+        u128::from(self.uses) << 64 | u128::from(self.serial)
+    }
 }
 
 pub(super) struct FallbackCounters {
@@ -78,6 +84,7 @@ impl FallbackCounters {
         self.list.len() as u64
     }
 
+    #[inline]
     fn get_mut(&mut self, charge: &Charge) -> Option<&mut FallbackCounter> {
         let index = *self.indexes.get(&CounterId::for_charge(charge))?;
         Some(&mut self.list[index].1)
@@ -88,6 +95,7 @@ impl FallbackCounters {
     }
 
     /// Returns the sum of the table's fill and the fallback counter's, and counts a use.
+    #[inline]
     pub(super) fn read(&mut self, local_charge: &LocalCharge, time: LocalTime) -> Fill {
         let Some(counter) = self.get_mut(&local_charge.charge) else {
             return local_charge.replicated.fill;
@@ -124,14 +132,29 @@ impl FallbackCounters {
             // Doubling would exceed the memory estimate.
             self.list.reserve_exact(last / 4 + 1);
         }
-        self.list.push((id, counter));
 
         // A key is a keyed hash, so it serves as the random number.
-        let index = (id.key.to_words()[0] % self.list.len() as u64) as usize;
-        self.list.swap(index, last);
-        self.indexes.insert(self.list[last].0, last);
+        let index = (id.key.to_words()[0] % (last as u64 + 1)) as usize;
         self.indexes.insert(id, index);
+        match self.list.get_mut(index) {
+            Some(entry) => {
+                let displaced = core::mem::replace(entry, (id, counter));
+                self.list.push(displaced);
+                self.update_index(last);
+            }
+            None => self.list.push((id, counter)),
+        }
         index
+    }
+
+    /// Records the new position of the counter that has moved to `index`, if there is one.
+    #[inline]
+    fn update_index(&mut self, index: usize) {
+        if let Some((id, _)) = self.list.get(index)
+            && let Some(recorded) = self.indexes.get_mut(id)
+        {
+            *recorded = index;
+        }
     }
 
     /// Returns the counter that the decision `serial` charged, or `None` if it has since been
@@ -148,9 +171,7 @@ impl FallbackCounters {
         let Some(index) = self.indexes.remove(&id) else { return };
         let (_, counter) = self.list.swap_remove(index);
         self.bytes -= counter.bytes();
-        if let Some((moved, _)) = self.list.get(index) {
-            self.indexes.insert(*moved, index);
-        }
+        self.update_index(index);
         debug_assert_eq!(self.bytes == 0, self.list.is_empty(), "only stored counters take memory");
     }
 
@@ -171,7 +192,7 @@ impl FallbackCounters {
             }
 
             let count = self.eviction_count(&sample);
-            sample.select_nth_unstable(count - 1);
+            sample.select_nth_unstable_by_key(count - 1, EvictionCandidate::sort_key);
             for candidate in &sample[..count] {
                 self.remove(candidate.id);
                 self.evicted += 1;

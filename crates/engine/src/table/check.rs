@@ -152,21 +152,20 @@ impl Pinned<'_> {
     /// limits. These are less common, so this function is not inlined.
     #[inline(never)]
     pub fn try_one_other(&self, charge: &Charge, now: Now) -> Option<Reading> {
-        if charge.on.is_charged_after_serving() {
+        let is_wide = charge.quota.is_wide();
+        let is_window =
+            matches!(charge.quota, Quota::Fixed(_) | Quota::Calendar(_) | Quota::Level(_));
+        if !(is_wide || is_window) || charge.on.is_charged_after_serving() {
             return None;
         }
 
         // The error can be dropped, because `check_one_slow` tests both conditions again.
         self.table.check_horizon(now).and(check_window(charge, now)).ok()?;
         let shard = self.table.shard(charge.key);
-        if charge.quota.is_wide() {
-            return self.try_one_wide(shard, charge, now);
-        }
-        match charge.quota {
-            Quota::Fixed(_) | Quota::Calendar(_) | Quota::Level(_) => {
-                self.try_one_window(shard, charge, now)
-            }
-            _ => None,
+        if is_wide {
+            self.try_one_wide(shard, charge, now)
+        } else {
+            self.try_one_window(shard, charge, now)
         }
     }
 
@@ -216,8 +215,9 @@ impl Pinned<'_> {
         can_swap.then_some((slot, payload))
     }
 
-    /// Decides a single charge after the fast paths have given up.
-    #[cold]
+    /// Decides a single charge after the fast paths have given up. It is not `cold`, because it
+    /// decides the first check of every key.
+    #[inline(never)]
     fn check_one_slow<F: FnMut() -> Now>(
         &self,
         shard: &Shard,

@@ -265,8 +265,7 @@ impl Decider {
     }
 
     /// Records a reading for the top offenders and for webhook thresholds.
-    #[cold]
-    #[inline(never)]
+    #[inline(always)]
     fn record_subject(
         &mut self,
         item: ItemView<'_>,
@@ -282,18 +281,24 @@ impl Decider {
         if OffenderRecorder::is_notable(reading) && !reading.is_on_standby() {
             self.offenders.record(charge, reading, &subject);
         }
-        if handle.limits().has_notifications()
-            && let Some(limit) = handle.limit(charge.limit)
-        {
-            let booked = booked_reading(&self.service.state, limit, charge, reading, now);
-            self.service.webhook_events().check_thresholds(
-                &limit.alerts.notify,
-                charge,
-                &booked,
-                now,
-                &subject,
-            );
+        if handle.limits().has_notifications() {
+            self.check_thresholds(handle, charge, reading, now, &subject);
         }
+    }
+
+    #[inline(never)]
+    fn check_thresholds(
+        &self,
+        handle: &Handle,
+        charge: &Charge,
+        reading: &Reading,
+        now: Now,
+        subject: &dyn Fn() -> Subject,
+    ) {
+        let Some(limit) = handle.limit(charge.limit) else { return };
+        let booked = booked_reading(&self.service.state, limit, charge, reading, now);
+        let thresholds = &limit.alerts.notify;
+        self.service.webhook_events().check_thresholds(thresholds, charge, &booked, now, subject);
     }
 
     /// Counts a sampled check for the busiest keys. A counter that all callers share is omitted,
@@ -344,6 +349,7 @@ impl Decider {
         for (position, reading) in readings.iter().enumerate() {
             let Some(charge) = charges.get(position) else { break };
             if OffenderRecorder::is_notable(reading) || handle.limits().has_notifications() {
+                cold_path();
                 self.record_subject(item, handle, position, reading, loaded, decision.now);
             }
 
@@ -357,30 +363,60 @@ impl Decider {
                 continue;
             }
             cold_path();
-            match (reading.fits, reading.effect) {
+            let cause = match (reading.fits, reading.effect) {
                 (_, Effect::Standby) => continue,
-                (true, _) => cells.denied_elsewhere.add(1),
-                (false, Effect::Enforce) => cells.deny.add(1),
+                (true, _) => {
+                    cells.denied_elsewhere.add(1);
+                    Cause::Limit(charge.limit)
+                }
+                (false, Effect::Enforce) => {
+                    cells.deny.add(1);
+                    Cause::Limit(charge.limit)
+                }
                 (false, Effect::Shadow) => {
                     cells.shadow_deny.add(1);
-                    let cause = Cause::Shadow(charge.limit);
-                    self.log_denial(item, handle, position, cause, loaded, decision.now);
-                    continue;
+                    Cause::Shadow(charge.limit)
                 }
-            }
+            };
             // The response names the binding limit, even if the denied request itself drained it.
-            if decision.binding == Some(position) {
-                let cause = Cause::Limit(charge.limit);
-                self.log_denial(item, handle, position, cause, loaded, decision.now);
+            if decision.binding == Some(position) || matches!(cause, Cause::Shadow(_)) {
+                self.log_denial(item, handle, position, cause, loaded, &decision.now);
             }
         }
     }
 
     /// Records in the history and the log that the charge at `position` denied a check, or would
     /// have outside shadow mode.
+    #[inline(always)]
+    fn log_denial(
+        &mut self,
+        item: ItemView<'_>,
+        handle: &Handle,
+        position: usize,
+        cause: Cause,
+        loaded: &LoadedPolicy,
+        now: &Now,
+    ) {
+        let key = item.charges()[position].key;
+        if !self.record_repeat_denial(cause, key, loaded, *now) {
+            self.record_first_denial(item, handle, position, cause, loaded, *now);
+        }
+
+        let denials = self.service.denials();
+        if denials.should_log(cause, now.time) {
+            cold_path();
+            let index = item.limits().get(position).copied();
+            let due = DueDenial { cause, index, missing: None };
+            item.with_request(Some(position), |request| {
+                denials.log_denial(handle, due, loaded, request);
+            });
+        }
+    }
+
+    /// Records the denial of a key that the history's current tally lacks.
     #[cold]
     #[inline(never)]
-    fn log_denial(
+    fn record_first_denial(
         &mut self,
         item: ItemView<'_>,
         handle: &Handle,
@@ -389,22 +425,13 @@ impl Decider {
         loaded: &LoadedPolicy,
         now: Now,
     ) {
-        let key = item.charges()[position].key;
-        let index = || item.limits().get(position).copied();
+        let Some(&index) = item.limits().get(position) else { return };
+        let Some(limit) = handle.limits().get(usize::from(index)) else { return };
         let with_request: WithRequest<'_> =
             &|position, visit| item.with_request(Some(position), visit);
-        if !self.record_repeat_denial(cause, key, loaded, now)
-            && let Some(limit) = index().and_then(|index| handle.limits().get(usize::from(index)))
-        {
-            let denied = DeniedCharge { handle, limit, key, with_request, position };
-            self.record_denial(cause, &denied, loaded, now);
-        }
-
-        let denials = self.service.denials();
-        if denials.should_log(cause, now.time) {
-            let due = DueDenial { cause, index: index(), missing: None };
-            with_request(position, &mut |request| denials.log_denial(handle, due, loaded, request));
-        }
+        let key = item.charges()[position].key;
+        let denied = DeniedCharge { handle, limit, key, with_request, position };
+        self.record_denial(cause, &denied, loaded, now);
     }
 
     #[cold]

@@ -212,7 +212,13 @@ impl Decider {
                 },
                 Err(error) => error,
             };
-            if !self.handle_undecided(requests, index, view, error, clock.now()) {
+            let now = clock.now();
+            if matches!(error, CheckError::Refused(Refusal::TableFull { .. }))
+                && decide_new_key_item(&self.service, requests, index, view, error, now).is_some()
+            {
+                return true;
+            }
+            if !self.handle_undecided(requests, index, view, error, now) {
                 return false;
             }
         }
@@ -385,12 +391,6 @@ impl Decider {
     ) -> bool {
         let service = &*self.service;
         let loaded = view.loaded;
-
-        if matches!(error, CheckError::Refused(Refusal::TableFull { .. }))
-            && decide_new_key_item(service, requests, index, view, error, now).is_some()
-        {
-            return true;
-        }
 
         // In a cluster, applying the entry has recorded the refusal, and `PendingRequests` has
         // already retried without the full limit.

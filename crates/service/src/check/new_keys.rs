@@ -7,10 +7,9 @@
 
 use tollkeeper_engine::batch::Outcome;
 use tollkeeper_engine::charge::{Charge, ChargeOn, Effect};
-use tollkeeper_engine::decision::{Decision, Reading, Verdict};
+use tollkeeper_engine::decision::{Decision, Reading, Refusal, Verdict};
 use tollkeeper_engine::local::LocalTime;
 use tollkeeper_engine::session::RequestId;
-use tollkeeper_engine::table::Pinned;
 use tollkeeper_engine::time::Now;
 use tollkeeper_policy::{Handle, WhenUnavailable};
 
@@ -19,13 +18,13 @@ use crate::Service;
 use super::error::CheckError;
 use super::request::{Requests, ServiceView};
 
-/// Decides a check of `charge` alone, which the table has refused for lack of capacity.
+/// Decides a check of `charge` alone, whose counter is missing and does not fit in the table.
+#[inline(always)]
 fn decide_new_key(
     service: &Service,
     handle: &Handle,
     charge: &Charge,
     id: Option<RequestId>,
-    pinned: &Pinned<'_>,
     now: Now,
 ) -> Option<(Decision, Reading)> {
     let state = &service.state;
@@ -33,8 +32,7 @@ fn decide_new_key(
         && charge.effect == Effect::Enforce
         && handle.limit(charge.limit)?.when_unavailable == WhenUnavailable::Local
         && state.totals().series_of(charge.limit).is_none()
-        && !state.has_outstanding_shares_for(core::slice::from_ref(charge))
-        && !pinned.has_counter(charge);
+        && !state.has_outstanding_shares_for(core::slice::from_ref(charge));
     if !is_simple {
         return None;
     }
@@ -71,7 +69,8 @@ pub(super) fn decide_new_key_item(
     let item = requests.item(index);
     let [charge] = item.charges() else { return None };
     // The log may have charged an earlier attempt, which a final denial must refund.
-    let needs_reconciling = match item.id() {
+    let id = item.id();
+    let needs_reconciling = match id {
         Some(RequestId::Numbered { .. }) => item.is_last_attempt() && service.is_in_cluster(),
         id => id.is_some(),
     };
@@ -81,9 +80,15 @@ pub(super) fn decide_new_key_item(
     if item.is_waiting(view.loaded) {
         return None;
     }
+    // Only a missing counter hits a key cap, but a refusal from the log may be out of date.
+    let is_missing = !service.is_in_cluster()
+        && matches!(error, CheckError::Refused(Refusal::TableFull { keys_max: 1.., .. }));
+    if !is_missing && view.pinned.has_counter(charge) {
+        return None;
+    }
 
     let handle = item.handle(view.loaded)?;
-    let (decision, reading) = decide_new_key(service, handle, charge, item.id(), view.pinned, now)?;
+    let (decision, reading) = decide_new_key(service, handle, charge, id, now)?;
     let item = requests.item_mut(index);
     item.begin_local_decision(error);
     item.begin_reconciliation();
