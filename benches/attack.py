@@ -21,7 +21,7 @@ import time
 from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 
-from servers import Node, planned, require, start
+from servers import Node, leader_of, planned, require, start
 
 POLICY = """schema = 1
 [api.shop]
@@ -106,7 +106,7 @@ def set_override(node: Node, after: float) -> float:
 
 def measure(nodes: list[Node], attack: str, seconds: float) -> tuple[float, float, float, float]:
     """Returns legitimate checks per second, their p99, the CPU time per check and the override's wait."""
-    leader = next((node for node in nodes if b"\ntollkeeper_cluster_leader 1" in node.get("/metrics")), nodes[0])
+    leader = leader_of(nodes)
     selector = selectors.DefaultSelector()
     writes = itertools.count()
     for _ in range(CONNECTIONS):

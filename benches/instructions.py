@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from frontend_clients import Client, envoy, forward_auth, json_check, redis
-from servers import Node, planned, require, start
+from servers import Node, leader_of, planned, require, start
 
 RISE_MAX = 1.1
 KEYS = 1000
@@ -102,6 +102,7 @@ class Case(NamedTuple):
     client: Client | None = None
     customer: Customer | None = None
     as_client: bool = False
+    at_leader: bool = False
     keys: int | None = None
 
     @property
@@ -130,6 +131,9 @@ CASES = [
     Case("client account", JOB_REQUEST, policy=ACCOUNT_JOB, checks=100_000, as_client=True),
     Case("cluster", nodes=3, has_data=True),
     Case("cluster client", JOB_REQUEST, nodes=3, has_data=True, policy=JOB, checks=100_000, as_client=True),
+    Case(
+        "leader client", JOB_REQUEST, nodes=3, has_data=True, policy=JOB, checks=100_000, as_client=True, at_leader=True
+    ),
     Case("cluster kept", JOB_REQUEST, nodes=3, has_data=True, policy=JOB_KEPT, checks=100_000, as_client=True),
     Case("full limit", policy=FULL_LIMIT, keys=100_000_000),
     Case("full limit client", "GET /", policy=FULL_LIMIT, keys=100_000_000, checks=100_000, as_client=True),
@@ -229,7 +233,7 @@ def profile(server: str, client: str, folder: str, run: str, case: Case) -> list
         for node in nodes:
             configure(node, case, folder, run)
         start(nodes)
-        ports = [node.ports[case.port] for node in nodes]
+        ports = [node.ports[case.port] for node in ([leader_of(nodes)] if case.at_leader else nodes)]
 
         if case.customer:
             open_account(case.customer, nodes[0])

@@ -203,3 +203,8 @@ def start(nodes: Sequence[Node]) -> None:
         nodes[0].run("cluster init", *(f"--member={node.member()}" for node in nodes))
     for node in nodes:
         node.wait_for("/readyz")
+
+
+def leader_of(nodes: Sequence[Node]) -> Node:
+    """Returns a cluster's leader, or else the first node."""
+    return next((node for node in nodes if b"\ntollkeeper_cluster_leader 1" in node.get("/metrics")), nodes[0])
