@@ -112,7 +112,8 @@ def compare_mode(case, is_cluster, intended, seen):
 
         # The cause is the step that differs, or an earlier step whose response did not show its effect.
         earlier = runs[0][: next(index for index, other in enumerate(runs[0]) if other is observation) + 1]
-        causes = (entry for other in reversed(earlier) for entry in intended if selects(entry, other.step, other.apis))
+        plausible = [entry for entry in intended if all(re.fullmatch(entry.effects, field) for field, _, _ in found)]
+        causes = (entry for other in reversed(earlier) for entry in plausible if selects(entry, other.step, other.apis))
         if not (cause := next(causes, None)):
             return runs[0], describe(observation, found)
         left_out.append(cause)

@@ -3,14 +3,17 @@
 Each entry has the reason, and a passage that the upgrade notes of this version must contain. There are two kinds:
 
 - `steps` selects steps that are handled differently, which may also change later counters, metrics and totals. If a case
-  differs, it runs again without those steps, and must then be equal. Select as few steps as you can.
+  differs, it runs again without those steps, and must then be equal. Select as few steps as you can. If the steps
+  can change only some fields, `effects` is a regular expression for those fields.
 - `fields` is a regular expression for fields that differ without any other effect, as a report names them.
 """
 from collections import namedtuple
 
 from policies import KINDS
 
-Intended = namedtuple("Intended", "name reason upgrade_note steps fields", defaults=[None, None])
+Intended = namedtuple("Intended", "name reason upgrade_note steps effects fields", defaults=[None, ".*", None])
+# A customer's first gap also adds a total of 0 units to the list.
+GAP_FIELDS = r"state totals: body\.(gaps.*|totals(\[\d+\]\.(gaps.*|complete|direction))?)"
 
 
 def entries(table):
@@ -57,12 +60,31 @@ def is_report_without_status_on_free_route(request, api):
     return request["op"] == "report" and is_free and not all(values.get("status") for values in attribute_sets(request))
 
 
-def disables_kept_limit_for_all_keys(step, api):
+def overridden_kept_limits(step, api):
     if step["op"] != "overrides":
-        return False
-    override = step["body"]
-    return override.get("mode") in ("off", "shadow") and override["key"] == "*" and any(
-        "keep" in limit and override["limit"] in (name, "*") for name, limit in api["limit"].items())
+        return {}
+    return {name: limit for name, limit in api["limit"].items() if "keep" in limit and step["body"]["limit"] in (name, "*")}
+
+
+def disables_kept_limit_for_all_keys(step, api):
+    return overridden_kept_limits(step, api) and step.get("mode") in ("off", "shadow") and step["key"] == "*"
+
+
+def is_blocking(quota):
+    return isinstance(quota, str) and (quota == "block" or quota.startswith("0/"))
+
+
+def may_block_kept_limit(step, api):
+    if overridden_kept_limits(step, api):
+        return is_blocking(step.get("quota"))
+    return step["via"] != "admin" and any(
+        any(map(is_blocking, entries(limit.get("calendar")))) for limit in api["limit"].values() if "keep" in limit)
+
+
+def shadows_link_of_chain(step, api):
+    fallbacks = [limit.get("otherwise") for limit in api["limit"].values()]
+    return step.get("mode") == "shadow" and any(
+        "otherwise" in limit or name in fallbacks for name, limit in overridden_kept_limits(step, api).items())
 
 
 def is_flagless_check_with_zero_cost_or_own_calendar(request, api):
@@ -102,6 +124,20 @@ INTENDED = [
         reason="The override lets a request without the key pass unbilled. 0.6.0 recorded no gap for that request.",
         upgrade_note="all current totals of that limit get an `off` gap",
         steps=disables_kept_limit_for_all_keys,
+    ),
+    Intended(
+        name="blocked customer in shadow mode",
+        reason="Only that customer's total misses units. 0.6.0 recorded the gap for all customers of the limit.",
+        upgrade_note="only that customer's total gets the `shadow` gap",
+        steps=may_block_kept_limit,
+        effects=GAP_FIELDS,
+    ),
+    Intended(
+        name="fallback behind a link in shadow mode",
+        reason="The fallback would have been charged, but 0.6.0 called its total complete.",
+        upgrade_note="also marks the totals of its fallbacks",
+        steps=shadows_link_of_chain,
+        effects=GAP_FIELDS,
     ),
     Intended(
         name="maximum number of connections",
