@@ -10,6 +10,7 @@ Each entry has the reason, and a passage that the upgrade notes of this version 
 from collections import namedtuple
 
 from policies import KINDS
+from steps import VALUES
 
 Intended = namedtuple("Intended", "name reason upgrade_note steps effects fields", defaults=[None, ".*", None])
 # A customer's first gap also adds a total of 0 units to the list.
@@ -87,6 +88,16 @@ def shadows_link_of_chain(step, api):
         "otherwise" in limit or name in fallbacks for name, limit in overridden_kept_limits(step, api).items())
 
 
+def may_pass_unusable_attribute(step, api):
+    billed = {name: limit for name, limit in api["limit"].items() if "keep" in limit or "otherwise" in limit}
+    if step["op"] == "overrides":
+        return step.get("mode") in ("off", "shadow") and any(step["limit"] in (name, "*") for name in billed)
+    unenforced = str([limit for limit in billed.values() if limit.get("mode") in ("off", "shadow")])
+    return any(
+        name in unenforced and attributes.get(name) not in valid
+        for attributes in attribute_sets(step) for name, (valid, _) in VALUES.items())
+
+
 def is_flagless_check_with_zero_cost_or_own_calendar(request, api):
     has_no_flags = request.get("options") == [] and not request.get("can_wait") and "id" not in request
     return request["op"] == "check" and has_no_flags and any(
@@ -137,6 +148,13 @@ INTENDED = [
         reason="The fallback would have been charged, but 0.6.0 called its total complete.",
         upgrade_note="also marks the totals of its fallbacks",
         steps=shadows_link_of_chain,
+        effects=GAP_FIELDS,
+    ),
+    Intended(
+        name="unusable attribute of a limit that is not enforced",
+        reason="The request passes unbilled, but 0.6.0 called the total complete.",
+        upgrade_note="also leaves a gap if an attribute",
+        steps=may_pass_unusable_attribute,
         effects=GAP_FIELDS,
     ),
     Intended(
