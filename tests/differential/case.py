@@ -160,6 +160,12 @@ class Frontends:
         self.node.admin.json("/v1/history/totals", {"api": API_WITH_TOTALS})
 
 
+def races_with_flush(step, apis):
+    """A query omits the units of a quota share until the node flushes them, which it does in the background."""
+    return step.get("op") in ("peek", "usage", "explain") and any(
+        limit.get("answer") == "memory" for limit in apis.get(step["api"], {}).get("limit", {}).values())
+
+
 def send(node, apis, steps, ids, keeps):
     observations = []
     with closing(Frontends(node, ids)) as frontends:
@@ -168,7 +174,7 @@ def send(node, apis, steps, ids, keeps):
             # The timer waits in real time.
             time.sleep(2 * FIRST_TICK_MS / 1000)
         for step in steps:
-            if not keeps(step, apis):
+            if not keeps(step, apis) or node.is_cluster and races_with_flush(step, apis):
                 continue
             node.wait_until_idle()
             try:
