@@ -24,7 +24,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::AsyncWrite;
 use tokio::time::{Sleep, sleep};
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::table::DecisionClock;
@@ -361,9 +361,8 @@ impl Connection {
         let mut arrived = unread_bytes;
         if !self.has_unread_frames {
             let headroom = self.buffer_memory.read_max(state.input.len() - unread_bytes);
-            let mut buffer = ReadBuf::new(&mut state.input[unread_bytes..][..headroom]);
-            ready!(Pin::new(&mut self.stream).poll_read(context, &mut buffer))?;
-            arrived += buffer.filled().len();
+            let buffer = &mut state.input[unread_bytes..][..headroom];
+            arrived += ready!(self.stream.poll_receive(context, buffer))?;
             if arrived == unread_bytes {
                 self.is_busy = false;
                 self.should_close = true;

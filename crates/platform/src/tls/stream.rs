@@ -1,12 +1,13 @@
 //! One stream type for plain TCP, TLS and Unix socket connections, so that a frontend needs only
 //! one loop. The cost is one branch per read or write.
 
-use std::io::{self, IoSlice, Write};
+use std::io::{self, IoSlice, Read, Write};
 use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
@@ -56,6 +57,42 @@ impl Stream {
             Plain(_) | Unix(_) => true,
             Encrypted(stream) => !stream.get_ref().1.wants_write(),
         }
+    }
+
+    /// Reads into `buffer`, and returns the number of bytes, which is 0 at the end of the stream.
+    ///
+    /// On a TCP socket that is ready, this costs half as much as `poll_read`, because it bypasses
+    /// tokio's cooperative scheduling. After filling the buffer, the caller must therefore yield or
+    /// call [`Self::poll_readable`].
+    ///
+    /// # Errors
+    ///
+    /// Fails with the connection's error.
+    #[inline(always)]
+    pub fn poll_receive(
+        &mut self,
+        context: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        if let Plain(stream) = &*self {
+            let mut received = 0;
+            let result = stream.try_io(Interest::READABLE, || {
+                received = (&*SockRef::from(stream)).read(buffer)?;
+                // A short read has drained the socket, and this error clears its readiness.
+                let is_drained = 0 < received && received < buffer.len();
+                if is_drained { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+            });
+            match result {
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => {
+                    return Poll::Ready(Err(error));
+                }
+                Err(_) if received == 0 => {}
+                _ => return Poll::Ready(Ok(received)),
+            }
+        }
+
+        let mut buffer = ReadBuf::new(buffer);
+        Pin::new(self).poll_read(context, &mut buffer).map_ok(|()| buffer.filled().len())
     }
 
     /// Returns `Pending` only if a read would, and costs less than that read.
@@ -193,5 +230,43 @@ impl AsyncWrite for Stream {
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         forward!(self.poll_shutdown(context))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use super::*;
+
+    async fn receive(stream: &mut Stream) -> Vec<u8> {
+        let mut buffer = [0; 4];
+        let received = poll_fn(|context| stream.poll_receive(context, &mut buffer)).await.unwrap();
+        buffer[..received].to_vec()
+    }
+
+    #[tokio::test]
+    async fn a_short_read_waits_for_more_input_and_a_full_read_does_not() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let mut stream = Plain(listener.accept().await.unwrap().0);
+        let context = &mut Context::from_waker(Waker::noop());
+
+        for _ in 0..2 {
+            client.write_all(b"abcdef").unwrap();
+            assert_eq!(receive(&mut stream).await, b"abcd");
+            assert!(stream.poll_readable(context).is_ready());
+            assert_eq!(receive(&mut stream).await, b"ef");
+            assert!(stream.poll_readable(context).is_pending());
+        }
+
+        client.write_all(b"abcd").unwrap();
+        assert_eq!(receive(&mut stream).await, b"abcd");
+        assert!(stream.poll_receive(context, &mut [0; 4]).is_pending());
+
+        client.write_all(b"z").unwrap();
+        drop(client);
+        assert_eq!(receive(&mut stream).await, b"z");
+        assert_eq!(receive(&mut stream).await, b"");
     }
 }
