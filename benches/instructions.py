@@ -5,8 +5,9 @@ Prints the user instructions that a check costs each binary, and their ratio to 
 has the protocols and the kinds of limits. In a cluster, the three nodes count together. It needs valgrind.
 
 Callgrind counts only after a short run has made the counters. The first binary is the client of the
-binary protocol for all. Timed work would make the figures depend on the machine. So the main thread, which
-sweeps the table, does not count, and what the others take in an idle span of the same length is subtracted.
+binary protocol for all. Timed work would make the figures depend on the machine. So the threads that sweep
+the table and write the denial history do not count, and what the others take in an idle span of the same
+length is subtracted.
 --profiles keeps callgrind's files, which show where the instructions go.
 
 --guard runs the client libraries' checks and the unpipelined ones, and fails if one takes a tenth more than
@@ -248,7 +249,16 @@ def profile(server: str, client: str, folder: str, run: str, case: Case) -> list
         tell_callgrind(nodes, "dump")
         time.sleep(took)
         tell_callgrind(nodes, "dump")
-    return [file for file in Path(run).glob("*.out.1-*") if not file.name.endswith(MAIN_THREAD)]
+    return [file for file in Path(run).glob("*.out.1-*") if not does_timed_work(file)]
+
+
+def idle_profile(file: Path) -> Path:
+    return file.with_name(file.name.replace("out.1", "out.2"))
+
+
+def does_timed_work(file: Path) -> bool:
+    """The history's periodic write may fall into either span, and would add or subtract 5 % of a denial."""
+    return file.name.endswith(MAIN_THREAD) or any("sqlite3" in span.read_text() for span in (file, idle_profile(file)))
 
 
 def instructions(file: Path) -> int:
@@ -260,7 +270,7 @@ def compare(case: Case, binaries: list[str], folder: str, profiles: Path | None)
     for number, binary in enumerate(binaries, 1):
         with tempfile.TemporaryDirectory(dir=folder) as run:
             files = profile(binary, binaries[0], folder, run, case)
-            idle = sum(instructions(file.with_name(file.name.replace("out.1", "out.2"))) for file in files)
+            idle = sum(instructions(idle_profile(file)) for file in files)
             costs.append((sum(map(instructions, files)) - idle) / case.checks)
             if profiles:
                 profiles.mkdir(parents=True, exist_ok=True)
