@@ -36,6 +36,7 @@ struct State {
     system_clock: UtcTime,
     is_partitioned: bool,
     entry_time: Option<Now>,
+    adds_uptime: bool,
     peer: Option<u64>,
 }
 
@@ -86,7 +87,15 @@ impl Log {
 
     /// Sets the timestamp of later entries. Applying one sets the service's clock.
     pub fn set_entry_time(&self, now: Now) {
-        self.state.lock().unwrap().entry_time = Some(now);
+        let mut state = self.state.lock().unwrap();
+        (state.entry_time, state.adds_uptime) = (Some(now), false);
+    }
+
+    /// Sets the cluster's time at the start of the service. Later entries are dated when they are
+    /// applied, as a leader would date them, so they agree with the uptime however slow the test is.
+    pub fn set_start_time(&self, started_at: Now) {
+        let mut state = self.state.lock().unwrap();
+        (state.entry_time, state.adds_uptime) = (Some(started_at), true);
     }
 
     /// Lists `node` as a member that does not respond.
@@ -143,9 +152,12 @@ impl Log {
 
     fn apply(&self, Waiting { mut batch, policy, reply }: Waiting) {
         let service = self.service.upgrade().expect("a service asks");
-        if let Some(now) = self.state.lock().unwrap().entry_time {
+        let state = self.state.lock().unwrap();
+        if let Some(now) = state.entry_time {
+            let now = if state.adds_uptime { now.after(service.uptime()) } else { now };
             service.clock.sync_to_entry(now);
         }
+        drop(state);
         if let [Command::Evaluate { bytes_max, .. }] = batch.commands[..] {
             let (state, mut record) = (&service.state, Vec::new());
             let now = || service.clock.sweep_time(0);

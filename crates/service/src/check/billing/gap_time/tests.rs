@@ -112,7 +112,7 @@ impl Node {
 
     /// Flushes into entries that are a little more than `lag` seconds after [`last_entry`].
     async fn catch_up(&self, lag: u32) {
-        self.log.set_entry_time(after_last_entry(lag).after(self.service.uptime()));
+        self.log.set_start_time(after_last_entry(lag));
         self.flush().await;
     }
 
