@@ -32,7 +32,8 @@ FRONTENDS = {"binary": BinaryFrontend, "json": JsonFrontend, "forward-auth": For
 # The metrics that measure the machine or real time, or count work that a node does on its own schedule.
 UNREPEATABLE_METRICS = re.compile(r"""
     process_.* | uptime_seconds | build_info | .*_bytes | .*_bytes_max | .*_ratio | .*_seconds(_bucket|_sum)?
-    | keys | keys_max | connections | api_alarm | (limit|rule)_skips_total | cluster_.* | snapshot_overlay_slots
+    | keys | keys_max | connections | api_alarm | (limit|rule)_skips_total | cluster_.*
+    | snapshot_overlay_slots | checks_from_memory_total
 """, re.VERBOSE)
 
 Binaries = namedtuple("Binaries", "old new clock_library")
