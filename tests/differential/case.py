@@ -32,9 +32,10 @@ FRONTENDS = {"binary": BinaryFrontend, "json": JsonFrontend, "forward-auth": For
 # The metrics that measure the machine or real time, or count work that a node does on its own schedule.
 UNREPEATABLE_METRICS = re.compile(r"""
     process_.* | uptime_seconds | build_info | .*_bytes | .*_bytes_max | .*_ratio | .*_seconds(_bucket|_sum)?
-    | keys | keys_max | connections | api_alarm | (limit|rule)_skips_total | cluster_.*
-    | snapshot_overlay_slots | checks_from_memory_total
+    | keys | keys_max | connections | api_alarm | (limit|rule)_skips_total | cluster_.* | snapshot_overlay_slots
 """, re.VERBOSE)
+# The fields of a total that follow from its gaps.
+GAP_KEYS = ("gaps", "complete", "direction")
 
 Binaries = namedtuple("Binaries", "old new clock_library")
 # `apis` is the policy in force for the step.
@@ -161,10 +162,8 @@ class Frontends:
         self.node.admin.json("/v1/history/totals", {"api": API_WITH_TOTALS})
 
 
-def races_with_flush(step, apis):
-    """A query omits the units of a quota share until the node flushes them, which it does in the background."""
-    return step.get("op") in ("peek", "usage", "explain") and any(
-        limit.get("answer") == "memory" for limit in apis.get(step["api"], {}).get("limit", {}).values())
+def has_quota_shares(api):
+    return any(limit.get("answer") == "memory" for limit in api["limit"].values())
 
 
 def send(node, apis, steps, ids, keeps):
@@ -175,7 +174,7 @@ def send(node, apis, steps, ids, keeps):
             # The timer waits in real time.
             time.sleep(2 * FIRST_TICK_MS / 1000)
         for step in steps:
-            if not keeps(step, apis) or node.is_cluster and races_with_flush(step, apis):
+            if not keeps(step, apis):
                 continue
             node.wait_until_idle()
             try:
@@ -185,6 +184,8 @@ def send(node, apis, steps, ids, keeps):
                 response = frontends.send(step)
             except (OSError, HTTPException, NodeError) as error:
                 raise NodeError(f"{error!r} in the step {step}:\n{node.log()[-2000:]}") from error
+            if node.is_cluster and step.get("api") in apis and has_quota_shares(apis[step["api"]]):
+                node.wait_for_flush()
             if step["op"] == "policy" and response["status"] == 200:
                 apis = step["apis"]
             observations.append(Observation(step, apis, response))
@@ -205,5 +206,9 @@ def read_metrics(node):
 def read_bills(node):
     for api in APIS:
         totals = node.admin.json("/v1/history/totals", {"api": api, "from": "2026-01-01", "limit": 1000})
+        # The units come first and alone, so that an intended difference in gaps cannot hide a wrong count.
+        counts = [{key: value for key, value in total.items() if key not in GAP_KEYS}
+                  for total in totals["body"].get("totals", []) if total["units"]]
+        yield {"via": "state", "op": "units", "api": api}, counts
         yield {"via": "state", "op": "totals", "api": api}, totals
         yield {"via": "state", "op": "credits", "api": api}, node.admin.json(f"/v1/credits?api={api}")

@@ -3,7 +3,7 @@
 Each seed gives a policy and 600 steps, which run on a standalone node and through the log of a cluster of one node, with
 a clock that only the steps move. Compared are all responses, and at the end the metrics, totals, gaps and credits.
 Not compared are positions in the log, the metrics in case.py's UNREPEATABLE_METRICS, and metrics that only the new
-binary has. A cluster's times may differ by a few microseconds, and its quota shares are compared only through charges.
+binary has. A cluster's times may differ by a few microseconds.
 """
 import argparse
 import importlib.util

@@ -3,6 +3,7 @@ import http.client
 import json
 import mmap
 import os
+import re
 import socket
 import subprocess
 import time
@@ -11,6 +12,8 @@ from pathlib import Path
 START_SECONDS_MAX = 60
 STOP_SECONDS_MAX = 60
 RESPONSE_SECONDS_MAX = 30
+# A node flushes its quota shares within this time, on the real clock.
+FLUSH_SECONDS_MAX = 0.1
 # 2027-01-30T22:58:30Z, shortly before the end of an hour, a day, a week and a month.
 FIRST_MICROS = 1_801_349_910 * 10**6
 PORTS = {"listen": 7540, "peer-listen": 7541, "admin": 7542, "http": 7543, "resp": 7544, "rls": 7545}
@@ -88,6 +91,7 @@ class Node:
     def __init__(self, binary, directory, clock_library, is_cluster):
         self.directory = Path(directory)
         self.is_cluster = is_cluster
+        self.flushed_checks = 0
         is_new = not (self.directory / "clock").exists()
         if is_new:
             (self.directory / "clock").write_bytes(FIRST_MICROS.to_bytes(8, "little"))
@@ -139,6 +143,15 @@ class Node:
             if time.monotonic() > deadline:
                 raise NodeError("the server stays busy without a request")
             time.sleep(0.0005)
+
+    def wait_for_flush(self):
+        """The units of a quota share count from their flush, so that must precede the next query or move of the clock."""
+        metrics = self.admin.request("GET", "/metrics")["body"]
+        checks = sum(map(int, re.findall(r"^tollkeeper_checks_from_memory_total\S* (\d+)", metrics, re.MULTILINE)))
+        if checks > self.flushed_checks:
+            self.flushed_checks = checks
+            self.wait_until_idle()
+            time.sleep(FLUSH_SECONDS_MAX)
 
     def advance(self, milliseconds):
         # Each log entry adds at least 1 ns to cluster time, and a node also writes entries on its own schedule. With
