@@ -37,8 +37,9 @@ body = '{\"error\": \"{binding.name}\", \"after\": {retry_after}}'
 };
 
 /// How often a cached service is used before it is rebuilt. Each use registers another worker's
-/// metric counters, which are never freed.
-const USES_MAX: u32 = 1000;
+/// metric counters, which take about 400 KB until the service is dropped. All cached services
+/// together must stay well below libFuzzer's limit of 2 GB.
+const USES_MAX: u32 = 100;
 
 /// The configuration of a fuzzed service.
 #[derive(Clone, Copy, Default)]
