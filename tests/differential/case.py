@@ -176,7 +176,7 @@ def send(node, apis, steps, ids, keeps):
         for step in steps:
             if not keeps(step, apis):
                 continue
-            node.wait_until_idle()
+            node.begin_step()
             try:
                 if step["via"] == "clock":
                     frontends.advance(step["ms"])

@@ -25,7 +25,7 @@ from steps import FRONTENDS
 
 HERE = Path(__file__).resolve().parent
 MODES = {"standalone": False, "cluster": True}
-# A cluster's time gains 1 ns with each log entry, and the number of entries varies.
+# While the clock stands still, a cluster's time gains 1 ns with each log entry, and the number of entries varies.
 CLUSTER_NANOS_TOLERANCE = 5000
 # A change of a bucket's rate multiplies that drift: 1 ns at 20/s becomes 216 µs at 8/day, even between two runs of one
 # binary. A case with a difference up to this size runs again, and one of its runs must be within the tolerance.
@@ -33,7 +33,6 @@ MULTIPLIED_DRIFT_NANOS_MAX = 10_000_000
 NANOS_FIELD = re.compile(r".*(_ns|_time|retry|next_unit|full|expires)|binary renew: .*amount")
 SHOWN_DIFFERENCES_MAX = 6
 VOID_RUNS_MAX = 2
-DRIFTING_RUNS_MAX = 10
 # With this many seeds, a run fails unless its cases have used every feature and reached every outcome.
 COVERAGE_SEEDS_MIN = 100
 OUTCOMES = {
@@ -103,7 +102,7 @@ def has_fallen_back(observations):
 def compare_mode(case, is_cluster, intended, seen):
     """Returns the old binary's observations, and a report or None."""
     left_out = []
-    void_runs = drifting_runs = 0
+    void_runs = 0
     while True:
         runs = case.run(is_cluster, lambda step, apis: not any(selects(entry, step, apis) for entry in left_out))
         observation, found = first_difference(runs, is_cluster, intended, seen)
@@ -114,15 +113,16 @@ def compare_mode(case, is_cluster, intended, seen):
             void_runs += 1
             continue
         may_be_drift = is_cluster and all(is_clock_drift(each, MULTIPLIED_DRIFT_NANOS_MAX) for each in found)
-        if may_be_drift and drifting_runs < DRIFTING_RUNS_MAX:
+        if may_be_drift and void_runs < VOID_RUNS_MAX:
             print(f"{case.directory.name}: the clocks may have drifted, so the case runs again", flush=True)
-            drifting_runs += 1
+            void_runs += 1
             continue
 
         # The cause is the step that differs, or an earlier step whose response did not show its effect.
         earlier = runs[0][: next(index for index, other in enumerate(runs[0]) if other is observation) + 1]
         plausible = [entry for entry in intended if all(re.fullmatch(entry.effects, field) for field, _, _ in found)]
-        causes = (entry for other in reversed(earlier) for entry in plausible if selects(entry, other.step, other.apis))
+        causes = (entry for other in reversed(earlier) for entry in plausible
+                  if other.step["via"] != "state" and selects(entry, other.step, other.apis))
         if not (cause := next(causes, None)):
             return runs[0], describe(observation, found)
         left_out.append(cause)

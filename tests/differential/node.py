@@ -153,6 +153,11 @@ class Node:
             self.wait_until_idle()
             time.sleep(FLUSH_SECONDS_MAX)
 
+    def begin_step(self):
+        """Moves a cluster's clock past the nanoseconds that earlier log entries have added, whose number varies."""
+        self.wait_until_idle()
+        self.micros[0] += self.is_cluster
+
     def advance(self, milliseconds):
         # Each log entry adds at least 1 ns to cluster time, and a node also writes entries on its own schedule. With
         # the odd microseconds, no step is so close to the end of a window or lease that those nanoseconds matter.
