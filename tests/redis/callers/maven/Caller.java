@@ -28,6 +28,7 @@ import java.util.stream.Collectors;
 import org.redisson.Redisson;
 import org.redisson.api.RRateLimiter;
 import org.redisson.api.RateType;
+import org.redisson.client.RedisResponseTimeoutException;
 import org.redisson.client.WriteRedisConnectionException;
 import org.redisson.config.Config;
 import org.springframework.boot.data.redis.autoconfigure.DataRedisAutoConfiguration;
@@ -198,7 +199,7 @@ final class Caller {
   private static long remaining(RRateLimiter limiter) {
     try {
       return limiter.availablePermits();
-    } catch (WriteRedisConnectionException closed) {
+    } catch (WriteRedisConnectionException | RedisResponseTimeoutException closed) {
       return limiter.availablePermits();
     }
   }
