@@ -17,6 +17,7 @@ use super::path::normalize;
 use super::runtime::address;
 use super::runtime::scratch::RouteBuffers;
 use super::text::amount::{Measure, parse_amount_in, parse_duration};
+use super::text::code::ErrorCode;
 use super::text::quota::{QuotaContext, QuotaText, format_quota};
 use super::text::route::Route;
 use super::{
@@ -131,9 +132,11 @@ fn decide_charges(
     }
 }
 
-fn assert_valid_reply(handle: &Handle, rendered: &RenderedReply) {
+/// A JSON body must be valid, unless the compiler has warned that it may not be.
+fn assert_valid_reply(policy: &Policy, handle: &Handle, rendered: &RenderedReply) {
+    let has_warning = policy.warnings().iter().any(|warning| warning.code == ErrorCode::Json);
     let is_json = handle.reply.body_type == crate::text::keywords::BodyType::Json;
-    if let Some(body) = rendered.body().filter(|_| is_json) {
+    if let Some(body) = rendered.body().filter(|_| is_json && !has_warning) {
         let read: Result<serde_json::Value, _> = serde_json::from_str(body);
         // A number such as 2e26040 is valid JSON, although it overflows a float.
         let is_huge = |error: serde_json::Error| error.to_string().contains("out of range");
@@ -250,7 +253,7 @@ impl<'a> World<'a> {
                 handle.render_bad_request(request, &self.identities, &mut rendered);
             }
         }
-        assert_valid_reply(handle, &rendered);
+        assert_valid_reply(self.policy, handle, &rendered);
 
         if let Ok(explained) = handle.explain(request, &context, scratch)
             && let Some((None, mut resolved_charges)) = resolve(handle, request, &context, scratch)

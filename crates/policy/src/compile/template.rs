@@ -290,6 +290,7 @@ fn is_standalone(text: &[u8], range: &Range<usize>) -> bool {
 /// that error positions match the source.
 fn check_json(text: &Text, within: &[bool], errors: &mut Errors) {
     let mut filled = text.value.clone().into_bytes();
+    let mut previous_end = None;
     for found in placeholders(&text.value) {
         let is_quoted = within[found.range.start];
         if !is_quoted && !is_standalone(text.value.as_bytes(), &found.range) {
@@ -297,6 +298,16 @@ fn check_json(text: &Text, within: &[bool], errors: &mut Errors) {
             errors.push(ErrorCode::Template, text.span_of(found.range), message);
             return;
         }
+        // Only a warning, because releases accept this, and some values give a valid number.
+        if !is_quoted && previous_end == Some(found.range.start) {
+            errors.warn(
+                ErrorCode::Json,
+                text.span_of(found.range.clone()),
+                "two adjacent placeholders can give invalid JSON, such as `00`",
+                "separate the placeholders, or put both in quotes",
+            );
+        }
+        previous_end = Some(found.range.end);
         filled[found.range].fill(if is_quoted { b'x' } else { b'1' });
     }
 
@@ -428,6 +439,21 @@ mod tests {
         out.clear();
         assert!(header.write_header(&Fixed(&"x".repeat(5000)), &mut out));
         assert_eq!(out.len(), HEADER_VALUE_BYTES_MAX);
+    }
+
+    #[test]
+    fn adjacent_placeholders_outside_quotes_get_a_warning() {
+        for (body, expected) in [
+            ("[{retry_after}{retry_after}]", &[ErrorCode::Json][..]),
+            ("[{retry_after},{retry_after}]", &[]),
+            (r#""{retry_after}{retry_after}""#, &[]),
+        ] {
+            let policy = crate::testing::compile_text(&format!(
+                "schema = 1\napi.a.limit.x.fixed = '1/s'\napi.a.denied.body = '{body}'\n"
+            ));
+            let codes: Vec<_> = policy.warnings().iter().map(|warning| warning.code).collect();
+            assert_eq!(codes, expected, "{body}");
+        }
     }
 
     #[test]
