@@ -40,7 +40,8 @@ use tollkeeper_protocol::request::{
 };
 use tollkeeper_protocol::response::Detail;
 use tollkeeper_protocol::status::Align;
-use tollkeeper_protocol::{Decision, Flags, PermitId, RequestId, Response, Retry};
+use tollkeeper_protocol::usage::UsageAnswer;
+use tollkeeper_protocol::{Decision, Flags, Op, PermitId, RequestId, Response, Retry};
 use tollkeeper_service::tests::{Log, moment, reload};
 use tollkeeper_service::{RecentDenials, RequestPipeline, Service, TokenValidity};
 
@@ -207,8 +208,11 @@ impl TestClient {
         let (mut rest, mut answers, mut closes) = (&self.out[..], 0, false);
         while let Some((frame, bytes)) = next_frame(rest, ANSWER_BYTES_MAX).unwrap() {
             assert!(!closes, "a reply follows the error that closes the connection");
-            let response = Response::decode(&frame.message()).unwrap();
-            if let Response::Error(error) = response {
+            let message = frame.message();
+            if message.op == Op::USAGE.answer() {
+                let usage = UsageAnswer::decode(&message).unwrap();
+                serde_json::from_slice::<serde_json::Value>(usage.json).unwrap();
+            } else if let Response::Error(error) = Response::decode(&message).unwrap() {
                 closes = error.closes;
             }
             answers += 1;
@@ -596,6 +600,23 @@ proptest! {
 }
 
 /// Regression: a batch that wanted no reply got one.
+/// `USAGE` has the body of a check, so one damaged byte can turn a check into a valid request.
+#[test]
+fn a_check_whose_op_is_changed_to_usage_gets_the_usage() {
+    let service = service();
+    let form = Form { numbers: false, rendered: false };
+    let check = TestRequest::Check(Intent::Charge, form, 0, None, None, vec![None; 4]);
+    let mut input = stream(&service, &[check]);
+    input[hello().len() + 4] = Op::USAGE.0 as u8;
+
+    let mut client = TestClient::new(&service);
+    client.send(&input);
+    client.assert_replies();
+    let (_, hello_bytes) = next_frame(&client.out, ANSWER_BYTES_MAX).unwrap().unwrap();
+    let (reply, _) = next_frame(&client.out[hello_bytes..], ANSWER_BYTES_MAX).unwrap().unwrap();
+    assert_eq!(reply.message().op, Op::USAGE.answer());
+}
+
 #[test]
 fn a_batch_that_wants_no_reply_is_applied_and_gets_none() {
     let service = service();
