@@ -172,6 +172,10 @@ impl Address {
         }
         let path = text.strip_prefix("unix:").unwrap_or(text);
         if path.starts_with('/') {
+            // This is a URL with a mistyped scheme. As a path, its password would appear in errors.
+            if path.split_once("://").is_some_and(|(_, rest)| rest.contains('@')) {
+                return Err(AddressError::Host);
+            }
             return Self::parse_url("unix", path);
         }
         // In a .NET connection string, the end of a password that contains `@` would be parsed as a

@@ -220,6 +220,7 @@ fn what_is_unclear_is_refused() {
         ("cache:6379,password=a@b", AddressError::ConnectionString),
         ("redis://cache:70000", AddressError::Port),
         ("redis://:password", AddressError::Port),
+        ("/edis://:password@cache", AddressError::Host),
         ("unix://run/r.sock", AddressError::Socket),
         ("redis://cache/two", AddressError::Database),
         ("redis://cache/-1", AddressError::Database),
