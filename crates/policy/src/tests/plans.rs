@@ -278,7 +278,8 @@ fn a_small_tenant_is_never_denied_beside_a_large_one() {
     let loss = loss_of_last(shared, &rates, seconds);
     assert!(loss > 50.0, "{loss}");
     // The page has the figure of ten minutes.
-    assert!(seconds < 600.0 || PAGE.contains(&format!("loses {loss:.0} % of")), "{loss}");
+    let figure = format!("loses {loss:.0}% of");
+    assert!(seconds < 600.0 || PAGE.replace('\n', " ").contains(&figure), "{loss}");
 }
 
 #[test]
