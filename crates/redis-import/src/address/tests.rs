@@ -167,9 +167,9 @@ fn a_typing_error_shows_no_password() {
     let typos = (settings(), any::<prop::sample::Index>(), "[ -~é]?");
     let outcome = runner().run(&typos, |(settings, position, typed)| {
         let mut letters: Vec<char> = settings.url().chars().collect();
-        let position = position.index(letters.len());
         // Without its @, a login cannot be told from a host.
-        prop_assume!(letters[position] != '@');
+        let positions: Vec<usize> = (0..letters.len()).filter(|at| letters[*at] != '@').collect();
+        let position = *position.get(&positions);
         letters.splice(position..=position, typed.chars());
 
         let url = String::from_iter(letters);
