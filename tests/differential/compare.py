@@ -27,9 +27,6 @@ HERE = Path(__file__).resolve().parent
 MODES = {"standalone": False, "cluster": True}
 # While the clock stands still, a cluster's time gains 1 ns with each log entry, and the number of entries varies.
 CLUSTER_NANOS_TOLERANCE = 5000
-# A change of a bucket's rate multiplies that drift: 1 ns at 20/s becomes 216 µs at 8/day, even between two runs of one
-# binary. A case with a difference up to this size runs again, and one of its runs must be within the tolerance.
-MULTIPLIED_DRIFT_NANOS_MAX = 10_000_000
 NANOS_FIELD = re.compile(r".*(_ns|_time|retry|next_unit|full|expires)|binary renew: .*amount")
 SHOWN_DIFFERENCES_MAX = 6
 VOID_RUNS_MAX = 2
@@ -65,9 +62,9 @@ def differences(old, new, field):
         yield Difference(field, old, new)
 
 
-def is_clock_drift(difference, tolerance=CLUSTER_NANOS_TOLERANCE):
+def is_clock_drift(difference):
     field, old, new = difference
-    return type(old) is type(new) is int and abs(old - new) <= tolerance and NANOS_FIELD.fullmatch(field)
+    return type(old) is type(new) is int and abs(old - new) <= CLUSTER_NANOS_TOLERANCE and NANOS_FIELD.fullmatch(field)
 
 
 def first_difference(runs, is_cluster, intended, seen):
@@ -110,11 +107,6 @@ def compare_mode(case, is_cluster, intended, seen):
             return runs[0], None
         if void_runs < VOID_RUNS_MAX and any(map(has_fallen_back, runs)):
             print(f"{case.directory.name}: a node fell back to local decisions, so the case runs again", flush=True)
-            void_runs += 1
-            continue
-        may_be_drift = is_cluster and all(is_clock_drift(each, MULTIPLIED_DRIFT_NANOS_MAX) for each in found)
-        if may_be_drift and void_runs < VOID_RUNS_MAX:
-            print(f"{case.directory.name}: the clocks may have drifted, so the case runs again", flush=True)
             void_runs += 1
             continue
 

@@ -154,7 +154,8 @@ class Node:
             time.sleep(FLUSH_SECONDS_MAX)
 
     def begin_step(self):
-        """Moves a cluster's clock past the nanoseconds that earlier log entries have added, whose number varies."""
+        """Moves a cluster's clock past the nanoseconds that earlier log entries have added, whose number varies.
+        A change of a bucket's rate would multiply that drift: 1 ns at 20/s becomes 216 µs at 8/day."""
         self.wait_until_idle()
         self.micros[0] += self.is_cluster
 
