@@ -9,7 +9,7 @@ mod tests;
 
 use std::fmt;
 use std::net::Ipv6Addr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use percent_encoding::percent_decode_str;
 
@@ -172,8 +172,8 @@ impl Address {
         }
         let path = text.strip_prefix("unix:").unwrap_or(text);
         if path.starts_with('/') {
-            // This is a URL with a mistyped scheme. As a path, its password would appear in errors.
-            if path.split_once("://").is_some_and(|(_, rest)| rest.contains('@')) {
+            // As a path, the URL's password would appear in errors.
+            if is_mistyped_url(path) {
                 return Err(AddressError::Host);
             }
             return Self::parse_url("unix", path);
@@ -323,6 +323,13 @@ impl Address {
 fn split_scheme(text: &str) -> Option<(&str, &str)> {
     let (scheme, rest) = text.split_once("://")?;
     is_hostname_like(&scheme.replace('+', "-")).then_some((scheme, rest))
+}
+
+/// Returns whether `path` is a URL with credentials after a stray `/`, and cannot name a socket.
+fn is_mistyped_url(path: &str) -> bool {
+    path.strip_prefix('/').and_then(split_scheme).is_some_and(|(scheme, rest)| {
+        rest.contains('@') && !Path::new(&format!("/{scheme}:")).is_dir()
+    })
 }
 
 /// Splits `text` at the `@` that ends the credentials, if any. Passwords are often left unescaped,

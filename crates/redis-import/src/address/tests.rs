@@ -202,6 +202,8 @@ fn other_forms_mean_the_same_as_a_plain_url() {
         ("redis+sentinel://a/main/1", "redis-sentinel://a:26379/1#main"),
         ("/run/r.sock?db=2", "unix:///run/r.sock?db=2"),
         ("unix:/run/r.sock", "unix:///run/r.sock"),
+        ("/run/a://b@c", "unix:///run/a://b@c"),
+        ("/run/r.sock?password=a://b@c", "unix:///run/r.sock?password=a://b%40c"),
         ("redis+socket:///run/r.sock?virtual_host=2", "redis-socket:///run/r.sock?database=2"),
     ] {
         assert_eq!(Address::parse(form).unwrap(), Address::parse(plain).unwrap(), "{form}");
