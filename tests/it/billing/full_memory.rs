@@ -132,7 +132,9 @@ fn sell_during_floods(daemon: &Daemon, advance_month: impl Fn()) {
 fn a_flooded_node_bills_all_that_it_serves() {
     let directory = Directory::new("full-memory");
     let policy = directory.write("p.toml", &format!("{SHOP}{FLOODED}"));
-    let daemon = serve_policy(&policy, &["--for-tests", "--max-memory=26MB"]);
+    // The unoptimized binary has 3 MB more of relocations and stack, which the node deducts from the
+    // state's maximum. In a smaller budget, that would take the reserve for billing.
+    let daemon = serve_policy(&policy, &["--for-tests", "--max-memory=38MB"]);
     go_to(&daemon, "2050-04-30T23:50:00Z");
     sell_during_floods(&daemon, || go_to(&daemon, "2050-05-01"));
 }
