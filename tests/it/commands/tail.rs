@@ -415,6 +415,36 @@ fn filters_select_lines_and_hidden_values_are_audited() {
     assert!(!daemon.log().contains("secret-ann"));
 }
 
+#[test]
+fn a_filter_finds_its_value_in_any_part_and_in_any_slot() {
+    let directory = Directory::new("tail-parts");
+    let policy = "schema = 1
+[api.one]
+limit.calls = { per = ['user'], sliding = '9/day' }
+[api.two]
+limit.calls = { per = ['area', 'user', 'zone'], sliding = '9/day' }
+";
+    let daemon = serve_policy(&directory.write("p.toml", policy), &[]);
+    let mut watcher = Watcher::start(daemon.admin, &["user=ann", "--show=user"]);
+
+    let users = ["bob", "ann", "eve"].map(|user| descriptor(&[("user", user)]));
+    grpc_client::Client::connect(&daemon).check("one", &users);
+    let check = |api, attributes| json!({ "api": api, "attributes": attributes });
+    let checks = [
+        check("one", json!({ "user": "bob" })),
+        check("two", json!({ "area": "ann", "user": "bob", "zone": "ann" })),
+        check("two", json!({ "area": "bob", "user": "ann", "zone": "bob" })),
+        check("two", json!({ "user": "ann" })),
+        check("one", json!({ "user": "ann" })),
+    ];
+    post(daemon.http(), "/v1/batch", json!({ "checks": checks }));
+
+    for start in ["envoy check one", "http check two", "http check two", "http check one"] {
+        let line = watcher.line();
+        assert!(line.starts_with(start) && line.contains(" user=ann "), "{line}");
+    }
+}
+
 /// Most rejected HTTP requests had no API, so `--api` hid them.
 #[test]
 fn the_api_filter_shows_rejected_requests() {

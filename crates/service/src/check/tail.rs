@@ -37,7 +37,24 @@ impl Decider {
         let caller = caller.unwrap_or(Caller::internal(protocol));
         let tail = self.service.tail();
         tail.for_each_watcher(&mut |sender| {
+            let selection = &sender.watcher.selection;
+            let mut last_handle: Option<&Handle> = None;
+            let mut required = None;
             for item in requests.items().skip(requests.restarted_from) {
+                // A filter usually rejects most checks, and a comparison of bytes is cheapest.
+                if let (Operation::Check { .. }, Some(handle)) =
+                    (item.operation(), item.handle(loaded))
+                {
+                    if !last_handle.is_some_and(|last| core::ptr::eq(last, handle)) {
+                        (last_handle, required) = (Some(handle), selection.required_value(handle));
+                    }
+                    if required
+                        .as_ref()
+                        .is_some_and(|(slot, value)| item.has_only_other_values(*slot, value))
+                    {
+                        continue;
+                    }
+                }
                 if let Some(kind) = request_kind(item, protocol) {
                     FinishedItem { tail, caller, kind, item, loaded }.send(sender);
                 }

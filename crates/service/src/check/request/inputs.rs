@@ -91,6 +91,16 @@ impl<'a> PackedValues<'a> {
         f(values)
     }
 
+    #[inline]
+    pub(super) fn get(self, slot: usize) -> Option<&'a [u8]> {
+        let Self { presence, mut bytes } = self;
+        let bit = 1_u32.checked_shl(slot as u32).filter(|bit| presence & bit != 0)?;
+        for _ in 0..(presence & (bit - 1)).count_ones() {
+            take_value(&mut bytes)?;
+        }
+        take_value(&mut bytes)
+    }
+
     #[inline(always)]
     fn unpack<'v>(self, values: &'v mut [Option<&'a [u8]>]) -> &'v [Option<&'a [u8]>] {
         let Self { presence, mut bytes } = self;

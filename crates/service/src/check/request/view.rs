@@ -187,6 +187,14 @@ impl<'a> ItemView<'a> {
         }
     }
 
+    /// Returns whether every part has a value in `slot`, and none of those is `value`.
+    #[inline]
+    pub(in crate::check) fn has_only_other_values(self, slot: usize, value: &[u8]) -> bool {
+        self.stored_parts().iter().all(|part| {
+            part.values(&self.requests.inputs.text).get(slot).is_some_and(|sent| sent != value)
+        })
+    }
+
     #[inline]
     pub(in crate::check) fn part_count(self) -> usize {
         self.item.parts().len()

@@ -92,6 +92,17 @@ impl Selection {
             })
     }
 
+    /// Returns a slot of `handle` and the value that a filter requires there, if the filter accepts
+    /// only one spelling. A request that has other bytes in that slot does not [match](Self::matches).
+    pub(crate) fn required_value(&self, handle: &Handle) -> Option<(usize, Cow<'_, [u8]>)> {
+        self.query.attributes.iter().find_map(|(name, wanted)| {
+            if matches!(name.as_str(), PATH | METHOD | IP) || wanted.starts_with('#') {
+                return None;
+            }
+            Some((handle.slot(name)?, handle.slots().normalize_value(name, wanted.as_bytes())))
+        })
+    }
+
     fn has_value(&self, values: RequestValues<'_>, name: &str, wanted: &[u8]) -> bool {
         let Some(value) = values.handle.slot(name).and_then(|slot| values.get(slot)) else {
             return false;
