@@ -2,8 +2,8 @@
 """Usage: tail.py BINARY [ROUNDS]
 
 Measures what a watcher of `tollkeeper tail` costs a single node at full load: its throughput, its CPU time per check
-and its peak memory. Each figure is the median of ROUNDS runs (default 5), and each run has a new server. Exits 1 if a
-watcher that has stopped reading lowers the throughput by a tenth or more.
+and its peak memory. Each figure is the median of ROUNDS runs (default 21), and each run has a new server. Percentages
+are computed within a round. Exits 1 if a watcher that has stopped reading lowers the throughput by a tenth or more.
 
 The load generator and the watcher run on the same machine, so with few cores a watcher that reads also takes CPU time
 from the server.
@@ -24,7 +24,7 @@ POLICY = """schema = 1
 class.read = ["GET *"]
 limit.read = { on = "read", per = ["team"], bucket = "1000000/s" }
 """
-SECONDS = 5
+SECONDS = 1
 LOSS_MAX = 0.1
 LOADS = {"plain checks": "", "client libraries": "--as-client"}
 
@@ -84,21 +84,23 @@ def compare(binary: str, load: str, rounds: int) -> float:
         for name, watcher in WATCHERS.items():
             runs[name].append(measure(binary, load, watcher))
 
-    medians = {name: Figures(*map(statistics.median, zip(*figures, strict=True))) for name, figures in runs.items()}
-    baseline = medians["none"].per_second
-    for name, (per_second, cpu_nanoseconds, peak_megabytes) in medians.items():
+    changes = {}
+    for name, figures in runs.items():
+        pairs = zip(figures, runs["none"], strict=True)
+        changes[name] = statistics.median(run.per_second / baseline.per_second for run, baseline in pairs) - 1
+        per_second, cpu_nanoseconds, peak_megabytes = map(statistics.median, zip(*figures, strict=True))
         print(
-            f"  {name:18} {per_second:11,.0f} checks/s ({per_second / baseline - 1:+6.1%})"
+            f"  {name:18} {per_second:11,.0f} checks/s ({changes[name]:+6.1%})"
             f" {cpu_nanoseconds:8,.0f} ns of CPU per check {peak_megabytes:6.1f} MB at the peak",
             flush=True,
         )
-    return 1 - min(medians["stalled"].per_second, medians["stalled, no match"].per_second) / baseline
+    return -min(changes["stalled"], changes["stalled, no match"])
 
 
 def main() -> None:
     if len(sys.argv) not in {2, 3}:
         sys.exit(__doc__)
-    rounds = int(sys.argv[2]) if len(sys.argv) == 3 else 5
+    rounds = int(sys.argv[2]) if len(sys.argv) == 3 else 21
 
     losses = []
     for title, load in LOADS.items():
