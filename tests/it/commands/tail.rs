@@ -429,7 +429,8 @@ limit.calls = { per = ['area', 'user', 'zone'], sliding = '9/day' }
 
     let users = ["bob", "ann", "eve"].map(|user| descriptor(&[("user", user)]));
     grpc_client::Client::connect(&daemon).check("one", &users);
-    let check = |api, attributes| json!({ "api": api, "attributes": attributes });
+    let check =
+        |api, values| json!({ "api": api, "method": "GET", "path": "/", "attributes": values });
     let checks = [
         check("one", json!({ "user": "bob" })),
         check("two", json!({ "area": "ann", "user": "bob", "zone": "ann" })),
