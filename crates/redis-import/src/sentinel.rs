@@ -60,7 +60,7 @@ fn master_names(sentinel: &mut Client) -> Result<Vec<String>, Error> {
     let mut names = Vec::new();
     for master in masters {
         let fields = master.into_strings();
-        let name = fields.chunks_exact(2).find(|field| field[0] == "name");
+        let name = fields.as_chunks::<2>().0.iter().find(|field| field[0] == "name");
         let name =
             name.ok_or_else(|| sentinel.unsuitable_error("a master of this Sentinel has no name"))?;
         names.push(name[1].clone());

@@ -78,7 +78,7 @@ impl Reply {
             }
             Self::Pairs(list) if is_resp3 => {
                 array(out, list.len() / 2);
-                for pair in list.chunks_exact(2) {
+                for pair in list.as_chunks::<2>().0 {
                     array(out, 2);
                     write_all(pair, version, out);
                 }

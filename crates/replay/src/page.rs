@@ -1,6 +1,6 @@
 //! Renders a report as one HTML page in the style of the console, without scripts or links.
 
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 use tollkeeper_admin::humanize::{duration, thousands};
 use tollkeeper_admin::{Bar, STYLE, bar_chart, render_message, stat_tile};
 use tollkeeper_engine::time::SECOND;
@@ -23,7 +23,7 @@ pub fn render(report: &Report, top: usize) -> String {
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 meta http-equiv="Content-Security-Policy" content="script-src 'none'";
                 title { "Replay of " (report.api) " · Tollkeeper" }
-                style { (PreEscaped(STYLE)) (PreEscaped(include_str!("page.css"))) }
+                style { (Html::from_already_escaped([STYLE, include_str!("page.css")].concat())) }
             }
             body { main { (content(report, top)) } }
         }
@@ -31,7 +31,7 @@ pub fn render(report: &Report, top: usize) -> String {
     page.into_string()
 }
 
-fn content(report: &Report, top: usize) -> Markup {
+fn content(report: &Report, top: usize) -> Html {
     let caveats = text::caveats(report);
     html! {
         div .heading {
@@ -66,7 +66,7 @@ fn content(report: &Report, top: usize) -> Markup {
     }
 }
 
-fn stat_tiles(report: &Report) -> Markup {
+fn stat_tiles(report: &Report) -> Html {
     let denied_percentage = percentage(report.denied, report.requests);
     let of_all = format!("of {}", thousands(report.customers as u64));
     html! {
@@ -78,7 +78,7 @@ fn stat_tiles(report: &Report) -> Markup {
     }
 }
 
-fn timeline(report: &Report) -> Markup {
+fn timeline(report: &Report) -> Html {
     let label = format!("Requests per {}", duration(report.step_seconds * SECOND));
     let steps: Vec<Bar> = report.timeline.iter().map(timeline_bar).collect();
     html! {
@@ -96,7 +96,7 @@ fn timeline_bar(TimelineStep { from, allowed, denied }: &TimelineStep) -> Bar {
 
 /// Renders a histogram of the customers' peaks, with the current quota marked. Heights are
 /// logarithmic, so that the few heaviest customers stay visible.
-fn distribution(suggestion: &Suggestion) -> Markup {
+fn distribution(suggestion: &Suggestion) -> Html {
     let height = |customers: usize| {
         (customers as f64).ln_1p() * 100.0 / (suggestion.customers as f64).ln_1p()
     };
@@ -141,7 +141,7 @@ fn format_compact(number: u64) -> String {
 }
 
 /// Renders a titled table, or nothing if the table is empty.
-fn card<const N: usize>(title: &str, table: &Table<N>) -> Markup {
+fn card<const N: usize>(title: &str, table: &Table<N>) -> Html {
     let headings = &table.rows[0];
     let is_text = |column: usize| !table.number_columns.contains(&column);
     html! {

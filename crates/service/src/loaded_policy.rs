@@ -82,7 +82,7 @@ impl LoadedPolicy {
             now: now.utc,
             calendar: now.calendar(),
             identities: Some(&self.identities).filter(|identities| !identities.is_empty()),
-            overrides: Some(self.overrides.compiled()).filter(|_| self.has_overrides()),
+            overrides: self.has_overrides().then_some(self.overrides.compiled()),
         }
     }
 

@@ -99,7 +99,7 @@ impl<'a> Detail<'a> {
                 let attribute = body.name("attribute")?;
                 let present = body.u8("found")? != 0;
                 let found = body.bytes16("found", FOUND_BYTES_MAX)?;
-                Self::Attribute { limit, attribute, found: Some(found).filter(|_| present) }
+                Self::Attribute { limit, attribute, found: present.then_some(found) }
             }
             KIND_LAYOUT => Self::Layout(body.rest()),
             KIND_CAPABILITY => Self::Capability(Capabilities(body.u32("capability")?)),

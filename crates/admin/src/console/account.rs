@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::json;
 use tollkeeper_frontends::http::json::excerpt;
 use tollkeeper_frontends::http::response::HttpError;
@@ -129,7 +129,7 @@ async fn render_keys(
     request: &PageRequest<'_>,
     api: &str,
     account: &str,
-) -> Result<Markup, HttpError> {
+) -> Result<Html, HttpError> {
     let loaded: Arc<LoadedPolicy> = request.port.service.loaded_arc();
     let api = api.to_owned();
     let account = account.to_owned();

@@ -1,6 +1,6 @@
 //! Stacked bar charts in inline SVG.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::humanize::thousands;
 
@@ -13,7 +13,7 @@ pub struct Bar {
 
 /// Renders a bar chart. `label` is for screen readers, and `axis_labels` mark both ends of the x
 /// axis.
-pub fn bar_chart(label: &str, bars: &[Bar], axis_labels: [Markup; 2]) -> Markup {
+pub fn bar_chart(label: &str, bars: &[Bar], axis_labels: [Html; 2]) -> Html {
     let height = |bar: &Bar| bar.segments.iter().map(|(_, units)| *units as f32).sum();
     let top = round_axis_max(bars.iter().map(height).fold(0.0, f32::max));
     let width = bars.len();

@@ -1,6 +1,6 @@
 //! The cluster page, which shows each node's role, progress and capacity.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tollkeeper_service::observe::activity::NodeProfile;
 
 use crate::bodies::{NodeRow, TopReport};
@@ -9,7 +9,7 @@ use crate::humanize::{bytes, thousands};
 use super::components::{gauge, problem_list, render_message, share_stats, stat_tile, time};
 use super::{PageRequest, decisions};
 
-pub(super) fn page(request: &PageRequest<'_>, top: &TopReport) -> Markup {
+pub(super) fn page(request: &PageRequest<'_>, top: &TopReport) -> Html {
     let service = &request.port.service;
     let leader = top.nodes.iter().find(|node| node.state == "leader");
     let leader = leader.map_or("none".to_owned(), |leader| format!("node {}", leader.node));
@@ -54,7 +54,7 @@ pub(super) fn page(request: &PageRequest<'_>, top: &TopReport) -> Markup {
     }
 }
 
-fn row(node: &NodeRow, top: &TopReport) -> Markup {
+fn row(node: &NodeRow, top: &TopReport) -> Html {
     let is_share_holder =
         top.memory.as_ref().is_some_and(|memory| memory.holders.contains(&node.node));
     html! {
@@ -74,7 +74,7 @@ fn row(node: &NodeRow, top: &TopReport) -> Markup {
     }
 }
 
-fn member_capacity_card(node: &NodeRow) -> Markup {
+fn member_capacity_card(node: &NodeRow) -> Html {
     let title = format!("Node {}", node.node);
     if let Some(profile) = &node.profile {
         return capacity_card(&title, profile);
@@ -95,7 +95,7 @@ fn member_capacity_card(node: &NodeRow) -> Markup {
     }
 }
 
-fn capacity_card(title: &str, profile: &NodeProfile) -> Markup {
+fn capacity_card(title: &str, profile: &NodeProfile) -> Html {
     html! {
         section .card.stack {
             div .heading { h3 { (title) } span { (profile.percent_full()) "% full" } }

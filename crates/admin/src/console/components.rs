@@ -1,6 +1,6 @@
-//! Markup and helpers that several console pages share.
+//! Html and helpers that several console pages share.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::{Map, Value, json};
 use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::time::UtcTime;
@@ -23,7 +23,7 @@ const OVERRIDES_MAX: usize = 20;
 const OVERRIDES_SEARCHED_MAX: usize = 2000;
 
 /// Renders a message, with text between backticks as code.
-pub fn render_message(text: &str) -> Markup {
+pub fn render_message(text: &str) -> Html {
     html! {
         @for (index, part) in text.split('`').enumerate() {
             @if index % 2 == 0 { (part) } @else { code { (part) } }
@@ -32,19 +32,19 @@ pub fn render_message(text: &str) -> Markup {
 }
 
 /// Renders an empty `<time>` element, which the script fills in using the browser's time zone.
-pub(super) fn time(at: UtcTime) -> Markup {
+pub(super) fn time(at: UtcTime) -> Html {
     html! { time datetime=(format_time(at)) {} }
 }
 
 /// Renders one figure for a `<dl>`.
-pub fn stat_tile(class: &str, name: &str, value: &str, unit: &str) -> Markup {
+pub fn stat_tile(class: &str, name: &str, value: &str, unit: &str) -> Html {
     html! { div .(class) { dt { (name) } dd { (value) " " small { (unit) } } } }
 }
 
 /// Renders statistics on [quota shares](tollkeeper_engine::shares), if any limit uses them.
 /// `top.memory` describes decisions from shares (`answer = "memory"`), not RAM. A write-off counts
 /// a lost node's share as spent.
-pub(super) fn share_stats(top: &TopReport) -> Markup {
+pub(super) fn share_stats(top: &TopReport) -> Html {
     html! {
         @if let Some(memory) = &top.memory {
             dl #memory .card.figures {
@@ -56,7 +56,7 @@ pub(super) fn share_stats(top: &TopReport) -> Markup {
     }
 }
 
-pub(super) fn progress_bar(percent: u64, class: &str) -> Markup {
+pub(super) fn progress_bar(percent: u64, class: &str) -> Html {
     html! {
         svg .bar.(class) aria-hidden="true" {
             rect width={ (percent.min(100)) "%" } height="100%" {}
@@ -65,7 +65,7 @@ pub(super) fn progress_bar(percent: u64, class: &str) -> Markup {
 }
 
 /// Renders a progress bar that changes colour as it fills.
-pub(super) fn gauge(percent: u64) -> Markup {
+pub(super) fn gauge(percent: u64) -> Html {
     let class = match percent {
         ..80 => "good",
         80..100 => "warn",
@@ -75,7 +75,7 @@ pub(super) fn gauge(percent: u64) -> Markup {
 }
 
 /// Renders a badge for any mode but `enforce`.
-pub(super) fn mode_badge(mode: &str) -> Markup {
+pub(super) fn mode_badge(mode: &str) -> Html {
     html! { @if mode != "enforce" { " " span .tag { (mode) } } }
 }
 
@@ -98,7 +98,7 @@ pub(super) fn parse_attributes(text: &str) -> Map<String, Value> {
     pairs.into_iter().map(|(name, value)| (name.to_owned(), value.into())).collect()
 }
 
-pub(super) fn problem_list(top: &TopReport) -> Markup {
+pub(super) fn problem_list(top: &TopReport) -> Html {
     html! {
         div .stack {
             @for sentence in &top.trouble { p .notice.bad { (render_message(sentence)) "." } }
@@ -113,7 +113,7 @@ pub(super) fn problem_list(top: &TopReport) -> Markup {
     }
 }
 
-pub(super) fn offender(row: &OffenderRow, score: &str, bar: &Markup) -> Markup {
+pub(super) fn offender(row: &OffenderRow, score: &str, bar: &Html) -> Html {
     html! {
         li {
             a href={ "#subject?api=" (row.api) "&who=" (HASH) "=" (row.hash) } title=(row.title()) {
@@ -127,7 +127,7 @@ pub(super) fn offender(row: &OffenderRow, score: &str, bar: &Markup) -> Markup {
 }
 
 /// Renders the offender rankings, with at most `count` rows each.
-pub(super) fn offenders(request: &PageRequest<'_>, top: &TopReport, count: usize) -> Markup {
+pub(super) fn offenders(request: &PageRequest<'_>, top: &TopReport, count: usize) -> Html {
     let span = request.query.span;
     let max_score = top.denied.first().map_or(1, |row| row.score.max(1));
     let mut rows = top.denied.iter().chain(&top.nearest).chain(&top.busiest);
@@ -178,7 +178,7 @@ pub(super) fn offenders(request: &PageRequest<'_>, top: &TopReport, count: usize
     }
 }
 
-fn busiest_card(top: &TopReport, span: Lookback, count: usize) -> Markup {
+fn busiest_card(top: &TopReport, span: Lookback, count: usize) -> Html {
     let rows = &top.busiest;
     let caveat = top.busiest_caveat().map(|caveat| format!(", {caveat}")).unwrap_or_default();
     let max_score = rows.first().map_or(1, |row| row.score.max(1));
@@ -203,7 +203,7 @@ pub(super) fn overrides(
     request: &PageRequest<'_>,
     extra_ids: &[OverrideId],
     is_selected: &dyn Fn(&OverrideRecord) -> bool,
-) -> Markup {
+) -> Html {
     // `port` is the admin server's shared state.
     let loaded = request.port.service.loaded();
     let now = request.port.service.now().utc;
@@ -238,7 +238,7 @@ pub(super) fn overrides(
     }
 }
 
-fn override_form(request: &PageRequest<'_>, loaded: &LoadedPolicy, set: &StoredOverride) -> Markup {
+fn override_form(request: &PageRequest<'_>, loaded: &LoadedPolicy, set: &StoredOverride) -> Html {
     let OverrideReport { api, limit, key, quota, mode, who: author, reason, problem, .. } =
         OverrideReport::new(loaded, set.clone());
     // Layer 0 is the base override. Other layers are stacked on it, and shown as "stacked".

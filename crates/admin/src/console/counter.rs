@@ -1,6 +1,6 @@
 //! The card of one counter on the subject page.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::{Map, Value, json};
 use tollkeeper_policy::{Handle, Permissions};
 use tollkeeper_service::observe::activity::Forecast;
@@ -19,7 +19,7 @@ pub(super) fn stats(
     api: &Handle,
     counter: &LimitState,
     denials: u64,
-) -> Markup {
+) -> Html {
     let used = counter.used.unwrap_or_default();
     let percent =
         counter.of.map_or(0, |quota| used.saturating_mul(100).checked_div(quota).unwrap_or(100));
@@ -96,7 +96,7 @@ pub(super) fn forms(
     api: &Handle,
     subject: &Map<String, Value>,
     counter: &LimitState,
-) -> Markup {
+) -> Html {
     let key = Some(counter.key.clone()).filter(|key| !key.is_empty());
     let set = json!(OverrideSelector {
         on_top: true,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::{Map, Value};
 use tollkeeper_engine::billing::totals::SeriesId;
 use tollkeeper_engine::key::Key;
@@ -30,7 +30,7 @@ pub(super) async fn statements(
     if !request.http.access.has_permission(Permissions::CREDITS)
         || !api.limits().iter().any(Limit::is_prepaid)
     {
-        return Ok(Markup::default());
+        return Ok(Html::default());
     }
 
     let usage =
@@ -49,7 +49,7 @@ pub(super) async fn statements(
     request.port.search_queue.run(move || cards(&service, &keys)).await
 }
 
-fn cards(service: &Service, keys: &[(SeriesId, Key)]) -> Markup {
+fn cards(service: &Service, keys: &[(SeriesId, Key)]) -> Html {
     let loaded = service.loaded_arc();
     let limits = loaded.policy.prepaid_by_series();
     let builder = StatementBuilder::new(service);
@@ -62,7 +62,7 @@ fn cards(service: &Service, keys: &[(SeriesId, Key)]) -> Markup {
     }
 }
 
-fn card(statement: &CreditStatement) -> Markup {
+fn card(statement: &CreditStatement) -> Html {
     let has_more = statement.grants.len() > GRANTS_MAX;
     html! {
         section .card {
@@ -106,7 +106,7 @@ fn card(statement: &CreditStatement) -> Markup {
     }
 }
 
-fn cells(breakdown: CreditBreakdown) -> Markup {
+fn cells(breakdown: CreditBreakdown) -> Html {
     let parts = [breakdown.granted, breakdown.used, breakdown.expired, breakdown.revoked];
     html! {
         @for units in parts { td { (thousands(units)) } }

@@ -1,6 +1,6 @@
 //! The cards for decision latency, decision paths and the stages of replication.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tollkeeper_service::observe::activity::DecisionPathLabel;
 
 use crate::bodies::{DecisionReport, StageReport};
@@ -8,7 +8,7 @@ use crate::humanize::{duration, rate};
 
 use super::components::{progress_bar, stat_tile};
 
-pub(super) fn cards(answers: &DecisionReport, stages: Option<&StageReport>) -> Markup {
+pub(super) fn cards(answers: &DecisionReport, stages: Option<&StageReport>) -> Html {
     let [p50, p99] = answers.percentiles();
     let all: f32 = answers.ways.iter().map(|row| row.checks).sum();
     let scope = html! {
@@ -50,12 +50,12 @@ pub(super) fn cards(answers: &DecisionReport, stages: Option<&StageReport>) -> M
     }
 }
 
-fn dominant_stages(stages: &StageReport) -> Markup {
+fn dominant_stages(stages: &StageReport) -> Html {
     html! { @for text in stages.dominant_texts() { p { "Dominant stage, " (text) } } }
 }
 
 /// Renders the duration of every stage of replication, for the cluster page.
-pub(super) fn stages_card(stages: &StageReport) -> Markup {
+pub(super) fn stages_card(stages: &StageReport) -> Html {
     html! {
         section #stages .card {
             div .heading {

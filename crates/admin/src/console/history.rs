@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::{Map, Value};
 use tollkeeper_engine::billing::totals::to_epoch_secs;
 use tollkeeper_engine::cold_sort::ColdSort;
@@ -55,7 +55,7 @@ const TWO_WEEKS: Period =
 
 pub(super) const PERIODS: [Period; 2] = [LAST_DAY, TWO_WEEKS];
 
-fn time_markup(second: u32) -> Markup {
+fn time_markup(second: u32) -> Html {
     time(UtcTime::from_nanos(u64::from(second) * SECOND))
 }
 
@@ -90,7 +90,7 @@ fn bar_title(row: &TotalRow) -> String {
 }
 
 /// Labels a window with its first day, or with its month if the windows are monthly.
-fn window_label(opens_at: u32, length: u32, step: u32) -> Markup {
+fn window_label(opens_at: u32, length: u32, step: u32) -> Html {
     if step == length {
         return html! { (format_day(opens_at)) };
     }
@@ -100,8 +100,8 @@ fn window_label(opens_at: u32, length: u32, step: u32) -> Markup {
 
 /// Renders the latest totals of one limit and key, leaving windows without a total empty. `rows`
 /// must be in chronological order.
-fn totals_chart(rows: &[TotalRow]) -> Markup {
-    let Some(last) = rows.last() else { return Markup::default() };
+fn totals_chart(rows: &[TotalRow]) -> Html {
+    let Some(last) = rows.last() else { return Html::default() };
     let opens_at = parse_unix_seconds(&last.from);
     let length = parse_unix_seconds(&last.to).saturating_sub(opens_at).max(1);
     let count = if length < 3 * DAY { WINDOWS_MAX } else { LONG_WINDOWS_MAX };
@@ -210,7 +210,7 @@ impl SpanResults {
     }
 }
 
-fn missing_nodes_warning(nodes: &[MissingNode]) -> Markup {
+fn missing_nodes_warning(nodes: &[MissingNode]) -> Html {
     html! {
         @for MissingNode { node, why } in nodes {
             p .notice.warn {
@@ -247,7 +247,7 @@ fn denials_chart(
     first: u32,
     period: Period,
     denials: impl Iterator<Item = (u32, DenierKind, u64)>,
-) -> Markup {
+) -> Html {
     let mut sums = vec![DenialCounts::default(); period.bars as usize];
     for (hour, denier, count) in denials {
         if let Some(hours) = hour.checked_sub(first)
@@ -261,7 +261,7 @@ fn denials_chart(
     bar_chart("Denials", &chart_bars, [time_markup(first.saturating_mul(HOUR)), html! { "now" }])
 }
 
-fn cause(denier: DenierKind, name: &str) -> Markup {
+fn cause(denier: DenierKind, name: &str) -> Html {
     html! {
         span .name { (name) }
         @if denier != DenierKind::Limit { " " span .tag { (denier.name()) } }
@@ -364,7 +364,7 @@ async fn customer_denials(request: &PageRequest<'_>, scope: QueryScope) -> Custo
 
 #[derive(Default)]
 pub(super) struct CustomerHistory {
-    pub(super) cards: Markup,
+    pub(super) cards: Html,
     pub(super) has_entries: bool,
 }
 

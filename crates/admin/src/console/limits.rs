@@ -1,6 +1,6 @@
 //! The limits page, which lists all limits or shows one in detail.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tollkeeper_policy::{Permissions, Policy};
 
 use crate::bodies::{LimitLoad, TopReport};
@@ -28,7 +28,7 @@ pub(super) async fn page(request: &PageRequest<'_>, top: &TopReport) -> PageResu
     Ok(html! { (page) (never_applied) })
 }
 
-fn list(request: &PageRequest<'_>, top: &TopReport) -> Markup {
+fn list(request: &PageRequest<'_>, top: &TopReport) -> Html {
     let policy = &request.port.service.loaded().policy;
     html! {
         div .heading {
@@ -56,7 +56,7 @@ fn list(request: &PageRequest<'_>, top: &TopReport) -> Markup {
     }
 }
 
-fn row(limit: &LimitLoad, policy: &Policy) -> Markup {
+fn row(limit: &LimitLoad, policy: &Policy) -> Html {
     let rates = limit.load.rates;
     html! {
         tr {
@@ -72,7 +72,7 @@ fn row(limit: &LimitLoad, policy: &Policy) -> Markup {
     }
 }
 
-fn detail_page(request: &PageRequest<'_>, top: &TopReport, limit_load: &LimitLoad) -> Markup {
+fn detail_page(request: &PageRequest<'_>, top: &TopReport, limit_load: &LimitLoad) -> Html {
     let policy = &request.port.service.loaded().policy;
     let Some((api, limit)) = policy
         .api_limits()

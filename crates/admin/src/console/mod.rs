@@ -39,7 +39,7 @@ mod components;
 mod charts;
 
 use hyper::StatusCode;
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 use serde::Deserialize;
 use tollkeeper_frontends::http::json::excerpt;
 use tollkeeper_frontends::http::request::HttpRequest;
@@ -92,7 +92,7 @@ struct PageRequest<'a> {
     query: Query,
 }
 
-type PageResult = Result<Markup, HttpError>;
+type PageResult = Result<Html, HttpError>;
 
 impl PageRequest<'_> {
     async fn top(&self) -> Result<TopReport, HttpError> {
@@ -198,9 +198,9 @@ fn printable_html(html: &str) -> String {
     out
 }
 
-fn respond_html(markup: Markup) -> HttpResponse {
+fn respond_html(markup: Html) -> HttpResponse {
     let mut response =
-        respond(StatusCode::OK, "text/html; charset=utf-8", printable_html(&markup.0));
+        respond(StatusCode::OK, "text/html; charset=utf-8", printable_html(&markup.into_string()));
     response.headers.push("content-security-policy", CONTENT_POLICY);
     response
 }

@@ -1,6 +1,6 @@
 //! The overview page, which shows current activity or the denials of a past period.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tollkeeper_service::observe::activity::Rates;
 
 use crate::bodies::TopReport;
@@ -43,7 +43,7 @@ fn current_activity(
     request: &PageRequest<'_>,
     top: &TopReport,
     warnings: &CoverageWarnings,
-) -> Markup {
+) -> Html {
     html! {
         section .card {
             dl .figures {
@@ -62,7 +62,7 @@ fn current_activity(
 }
 
 /// Renders a stacked area chart of allowed, denied and undecided checks.
-fn chart(history: &[Rates]) -> Markup {
+fn chart(history: &[Rates]) -> Html {
     let seconds = history.len().max(1).next_multiple_of(STEP_SECONDS);
     let top = round_axis_max(history.iter().map(|rates| rates.total()).fold(0.0, f32::max));
     let area = |height| area_path(history, height, seconds, top);

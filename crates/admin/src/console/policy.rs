@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::{Map, Value};
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::time::UtcTime;
@@ -38,7 +38,7 @@ pub(super) async fn page(request: &PageRequest<'_>) -> HttpResult {
     worker.run(move || respond_html(content(&loaded, &access, &history))).await
 }
 
-fn content(loaded: &LoadedPolicy, access: &Access, history: &Markup) -> Markup {
+fn content(loaded: &LoadedPolicy, access: &Access, history: &Html) -> Html {
     // Skip the additional handles that an API has for its classes.
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
     let sources = loaded.policy.sources();
@@ -107,7 +107,7 @@ fn content(loaded: &LoadedPolicy, access: &Access, history: &Markup) -> Markup {
 }
 
 /// Renders the stored policies, newest first. `blocker` says why a cluster records no changes.
-fn history_card(history: &PolicyHistory, blocker: Option<&str>) -> Markup {
+fn history_card(history: &PolicyHistory, blocker: Option<&str>) -> Html {
     html! {
         section #versions .card.stack {
             h3 { "History" }
@@ -226,7 +226,7 @@ pub(crate) async fn compare(port: &AdminPort, request: HttpRequest) -> HttpResul
 }
 
 /// Renders what would change if `new` replaced the source file of the same name.
-fn render_diff(old: &Policy, new: Source<'_>) -> Markup {
+fn render_diff(old: &Policy, new: Source<'_>) -> Html {
     let others = old.sources().iter().filter(|(name, _)| name != new.name);
     let sources: Vec<_> = others.map(|(name, text)| Source { name, text }).chain([new]).collect();
     let changes = match Policy::compile(&sources, &DUMMY_SEED) {

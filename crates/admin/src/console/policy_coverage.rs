@@ -1,6 +1,6 @@
 //! Warnings about limits and rules that no check has matched.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tollkeeper_service::observe::activity::{ClusterResult, UnmatchedTarget};
 
 use crate::humanize::thousands;
@@ -37,7 +37,7 @@ impl CoverageWarnings {
         warnings
     }
 
-    pub(super) fn for_overview(&self) -> Markup {
+    pub(super) fn for_overview(&self) -> Html {
         html! {
             div .stack {
                 @for sentence in &self.messages { p .notice.warn { (render_message(sentence)) "." } }
@@ -47,7 +47,7 @@ impl CoverageWarnings {
     }
 
     /// Renders the warnings that match the limits page's selection.
-    pub(super) fn for_limits(mut self, request: &PageRequest<'_>) -> Markup {
+    pub(super) fn for_limits(mut self, request: &PageRequest<'_>) -> Html {
         let query = &request.query;
         self.never_applied.retain(|UnmatchedTarget { api, kind, name, .. }| match &*query.limit {
             "" => format!("{api}.{name}").contains(query.filter.trim()),
@@ -56,7 +56,7 @@ impl CoverageWarnings {
         self.card(usize::MAX)
     }
 
-    fn card(&self, rows_max: usize) -> Markup {
+    fn card(&self, rows_max: usize) -> Html {
         let more = self.never_applied.len().saturating_sub(rows_max);
         html! {
             @if !self.never_applied.is_empty() {
@@ -76,7 +76,7 @@ impl CoverageWarnings {
     }
 }
 
-fn row(unmatched: &UnmatchedTarget) -> Markup {
+fn row(unmatched: &UnmatchedTarget) -> Html {
     html! {
         div {
             code { (unmatched.api) "." (unmatched.name) }

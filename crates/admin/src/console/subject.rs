@@ -1,6 +1,6 @@
 //! The subject page, which shows what one customer has used, why they are denied, and until when.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::{Map, Value};
 use tollkeeper_frontends::http::check_request::CheckRequest;
 use tollkeeper_frontends::http::json::Fields;
@@ -88,7 +88,7 @@ fn subject_url(api: &Handle, search_text: &str) -> String {
 }
 
 /// Links to other interpretations of the search text that have denials.
-fn other_matches(others: &[Candidate<'_>]) -> Markup {
+fn other_matches(others: &[Candidate<'_>]) -> Html {
     let others: Vec<_> = others.iter().filter(|other| other.activity.has_denials()).collect();
     html! {
         p #elsewhere .notice.warn hidden[others.is_empty()] {
@@ -101,7 +101,7 @@ fn other_matches(others: &[Candidate<'_>]) -> Markup {
     }
 }
 
-fn help(apis: &[&Handle]) -> Markup {
+fn help(apis: &[&Handle]) -> Html {
     html! {
         h1 { "Subject" }
         section .card.stack {
@@ -223,7 +223,7 @@ async fn candidate_page(
     loaded: &LoadedPolicy,
     Candidate { api, attributes, offenders, activity }: Candidate<'_>,
     others: &[Candidate<'_>],
-    choice: &Markup,
+    choice: &Html,
 ) -> PageResult {
     let mut title = key_text(&attributes);
     let is_hashed = attributes.contains_key(HASH);
@@ -289,7 +289,7 @@ async fn candidate_page(
     })
 }
 
-fn account_without_counters(title: &str, choice: &Markup, card: &Markup) -> Markup {
+fn account_without_counters(title: &str, choice: &Html, card: &Html) -> Html {
     html! {
         div .heading { h1 { (title) } (choice) }
         p .muted { "No limit of this API counts by account. Look up a key to see its counters." }
@@ -389,7 +389,7 @@ fn compound_keys_card(
     request: &PageRequest<'_>,
     api: &Handle,
     compound_key_offenders: &[Offender],
-) -> Markup {
+) -> Html {
     html! {
         section #wider .card hidden[compound_key_offenders.is_empty()] {
             h3 { "Denied in the last hour on keys with additional attributes" }
@@ -400,7 +400,7 @@ fn compound_keys_card(
                         @let row = OffenderRow::new(
                             api, limit, &subject, denied.score, denied.error, &request.port.service,
                         );
-                        (offender(&row, &row.denials_text(), &Markup::default()))
+                        (offender(&row, &row.denials_text(), &Html::default()))
                     }
                 }
             }
@@ -414,7 +414,7 @@ fn counter_cards(
     subject: &Map<String, Value>,
     counters: &[&LimitState],
     denials: &[Offender],
-) -> Markup {
+) -> Html {
     html! {
         div .stack {
             @for counter in counters.iter().take(COUNTERS_MAX) {
@@ -428,7 +428,7 @@ fn counter_cards(
     }
 }
 
-fn unchecked_limits_card(unchecked: &[UncheckedLimit]) -> Markup {
+fn unchecked_limits_card(unchecked: &[UncheckedLimit]) -> Html {
     html! {
         section #unchecked .card hidden[unchecked.is_empty()] {
             h3 { "Not checked" }
@@ -441,7 +441,7 @@ fn unchecked_limits_card(unchecked: &[UncheckedLimit]) -> Markup {
     }
 }
 
-fn tiers(api: &Handle, usage: &UsageReport, can_choose: bool) -> Markup {
+fn tiers(api: &Handle, usage: &UsageReport, can_choose: bool) -> Html {
     html! {
         @if can_choose {
             span .muted { "Show for tier" }

@@ -8,7 +8,7 @@ use core::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tollkeeper_engine::billing::totals::PAGES;
 use tollkeeper_frontends::http::response::HttpError;
@@ -80,7 +80,7 @@ struct Suggestion {
 }
 
 impl Suggestion {
-    fn link(&self) -> Markup {
+    fn link(&self) -> Html {
         let search_text = format!("{}={}", self.attribute, self.value);
         html! { a .name href={ "#subject?who=" (utf8_percent_encode(&search_text, NON_ALPHANUMERIC)) } { (search_text) } }
     }

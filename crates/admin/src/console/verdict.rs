@@ -3,7 +3,7 @@
 //! The page reports that requests pass only if it could check everything that can deny, and found
 //! evidence that the subject exists.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_policy::maxima::OVERRIDE_COUNTERS_MAX;
 
@@ -65,7 +65,7 @@ pub(super) fn verdict(
     denials: u64,
     unchecked: &[UncheckedLimit],
     presence: Presence,
-) -> Markup {
+) -> Html {
     let denying =
         usage.limits.iter().filter(|limit| limit.kind != "cap" && limit.mode == "enforce");
     // Report the limit with the longest wait.
@@ -124,7 +124,7 @@ pub(super) fn verdict(
     }
 }
 
-fn unknown_subject_verdict(presence: Presence) -> Markup {
+fn unknown_subject_verdict(presence: Presence) -> Html {
     html! {
         p #verdict .notice.warn {
             @if presence == Presence::Absent {
@@ -141,7 +141,7 @@ fn unknown_subject_verdict(presence: Presence) -> Markup {
 
 /// Lists what is left in each limit of the fallback chain that contains `limit`, if there is one.
 /// An operator who saw only one limit might raise the wrong one.
-pub(super) fn chain_summary(limits: &[LimitState], limit: &LimitState) -> Markup {
+pub(super) fn chain_summary(limits: &[LimitState], limit: &LimitState) -> Html {
     let links = chain_links(limits, limit);
     // A usage report omits the limits that cannot apply to the subject.
     let absent = links.last().and_then(|link| link.otherwise.as_deref());
@@ -206,7 +206,7 @@ fn active_fallback(usage: &UsageReport) -> Option<(&LimitState, &LimitState)> {
     None
 }
 
-pub(super) fn retry_hint(request: &PageRequest<'_>, limit: &LimitState) -> Markup {
+pub(super) fn retry_hint(request: &PageRequest<'_>, limit: &LimitState) -> Html {
     // A balance has a quota only if it is blocked.
     let needs_grant = limit.kind == "prepaid" && limit.quota.is_none();
     html! {
@@ -225,6 +225,6 @@ pub(super) fn retry_hint(request: &PageRequest<'_>, limit: &LimitState) -> Marku
 }
 
 /// Renders the time that is `nanos` from now.
-pub(super) fn time_after(request: &PageRequest<'_>, nanos: u64) -> Markup {
+pub(super) fn time_after(request: &PageRequest<'_>, nanos: u64) -> Html {
     time(request.port.service.now().utc.after(Nanos::new(nanos)))
 }

@@ -270,8 +270,8 @@ pub(crate) fn is_from_share_holder(batch: &[u8]) -> bool {
 /// Returns the well-formed templates of an encoded batch.
 pub(crate) fn templates(batch: &[u8]) -> impl Iterator<Item = Charge> {
     let after_header = batch.get(BODY_HEADER_BYTES..).unwrap_or_default();
-    let templates = after_header.chunks_exact(TEMPLATE_BYTES).take(template_count(batch));
-    templates.filter_map(|mut template| decode_template(&mut template).ok())
+    let templates = after_header.as_chunks::<TEMPLATE_BYTES>().0.iter().take(template_count(batch));
+    templates.filter_map(|template| decode_template(&mut template.as_slice()).ok())
 }
 
 /// Returns whether an encoded batch names a calendar window that it must not be charged to at `now`.

@@ -111,7 +111,7 @@ impl Hold {
 
     /// Returns the links with the ledger's quotas, which later bookings may have raised.
     fn current_links(&self, payments: &Payments<'_>) -> ChainLinks {
-        let mut links = ChainLinks::from_slice(&self.links);
+        let mut links = ChainLinks::from(&self.links[..]);
         if let Some(holds) = payments.customers.get(self.id.customer)
             && let Some(terms) = holds.terms_of(self.id.number)
         {

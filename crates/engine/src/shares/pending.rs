@@ -287,7 +287,7 @@ impl Journal<'_> {
         };
 
         // Acquire pairs with the Release in `subtract`.
-        let cell = self.pending.cell(charge.key).fetch_update(
+        let cell = self.pending.cell(charge.key).try_update(
             Ordering::Acquire,
             Ordering::Acquire,
             add_within_share,

@@ -57,8 +57,7 @@ impl Share {
     fn for_tier(limit: LimitId, quota: &Quota, units_max: u64) -> Option<Self> {
         let units = (quota.limit() / Self::quota_min(quota)?).min(units_max);
         let is_paid_late = matches!(quota, Quota::Bucket(_));
-        Some(Self { limit, units, lifetime: unit_lifetime(quota)?, is_paid_late })
-            .filter(|_| units > 0)
+        (units > 0).then_some(Self { limit, units, lifetime: unit_lifetime(quota)?, is_paid_late })
     }
 
     /// Returns a share that is safe for both tiers.

@@ -220,7 +220,7 @@ impl<T: Piece> Pool<T> {
     fn try_increment(count: &AtomicU32, block: usize) -> Option<u32> {
         let next = |count| (count < block_pieces::<T>(block) as u32).then(|| count + 1);
         // Acquire pairs with the releases in `return_to_block` and `unmap_closed`.
-        count.fetch_update(Ordering::Acquire, Ordering::Relaxed, next).ok()
+        count.try_update(Ordering::Acquire, Ordering::Relaxed, next).ok()
     }
 
     fn return_to_block(&self, piece: u32) {

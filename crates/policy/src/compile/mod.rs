@@ -376,7 +376,7 @@ impl<'a> Compiler<'a> {
             if rule.denies && rule.unless.is_empty() {
                 self.record_denied_tiers(&rule.when);
             }
-            let when = Some(when).filter(|_| !rule.when.is_empty());
+            let when = (!rule.when.is_empty()).then_some(when);
             self.rule_scopes.push(RuleScope { when, unless });
 
             let (effect, count_with_effect) = if rule.denies {

@@ -37,7 +37,7 @@ pub(super) fn check_attribute_names(policy: &Policy, errors: &mut Errors) {
             other.rank() > usage.rank() && !(other.is_declared && usage.is_declared)
         };
         let others = usages.iter().filter(|(_, other)| is_more_likely(other));
-        let account = Some(ACCOUNT).filter(|_| !usage.is_declared);
+        let account = (!usage.is_declared).then_some(ACCOUNT);
         let mut candidates = account.into_iter().chain(others.map(|(other, _)| *other));
         if let Some(intended) = candidates.find(|other| is_likely_typo(name, other)) {
             let message = format!("the attribute `{name}` is one typo away from `{intended}`");

@@ -53,7 +53,7 @@ pub(super) fn push(lua: &mut Lua<'_>, reply: &Reply) -> Result<(), LuaError> {
             return push_entries(lua, "set", list.iter().map(|key| (key, &Reply::Bool(true))));
         }
         Reply::Pairs(list) if is_resp3 => {
-            return push_list(lua, list.chunks_exact(2), |lua, pair| {
+            return push_list(lua, list.as_chunks::<2>().0.iter(), |lua, pair| {
                 push_list(lua, pair.iter(), push)
             });
         }

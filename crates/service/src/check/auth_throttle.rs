@@ -49,7 +49,7 @@ impl AuthThrottle {
         let slot = &self.0[slot_index(client)];
         // Relaxed ordering is enough: no other data is published through the slot. The update
         // cannot fail, because the closure always returns `Some`.
-        let end = slot.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |end| Some(next(end)));
+        let end = slot.try_update(Ordering::Relaxed, Ordering::Relaxed, |end| Some(next(end)));
         Nanos::new(next(end.unwrap_or_default()) - now)
     }
 }

@@ -130,7 +130,7 @@ impl SampleSlot<'_> {
     #[inline]
     pub fn record(self, is_denied: bool, serial: u64) {
         let Self { word, priority } = self;
-        let _ = word.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |old| {
+        let _ = word.try_update(Ordering::Relaxed, Ordering::Relaxed, |old| {
             let (mut halvings, mut allowed, mut denied) = match priority_of(old).cmp(&priority) {
                 core::cmp::Ordering::Greater => return None,
                 core::cmp::Ordering::Equal => unpack(old),

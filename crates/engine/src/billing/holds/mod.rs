@@ -60,8 +60,8 @@ pub(crate) struct Holds {
 /// The customers that one command has locked, and access to their holds.
 #[derive(Default)]
 pub(crate) struct LockedCustomers<'h> {
-    customers: SmallVec<[CustomerId; 4]>,
-    pages: SmallVec<[(usize, MutexGuard<'h, Page>); 4]>,
+    customers: SmallVec<CustomerId, 4>,
+    pages: SmallVec<(usize, MutexGuard<'h, Page>), 4>,
 }
 
 /// A snapshot of all holds.

@@ -25,7 +25,7 @@ use crate::quota::{Quota, UNITS_MAX};
 const SUMS_MAX: usize = 1024;
 
 /// The limits (*links*) of a [chain](crate::chain), each stored as a [`Charge`].
-pub(crate) type ChainLinks = SmallVec<[Charge; LINKS_MAX as usize]>;
+pub(crate) type ChainLinks = SmallVec<Charge, { LINKS_MAX as usize }>;
 
 /// Everything that determines which links and grants would pay for a hold.
 #[derive(Clone, Debug)]
@@ -214,7 +214,7 @@ fn read_sum(bytes: &mut &[u8]) -> Option<HoldSum> {
     let terms = HoldTerms {
         reserved_at: bytes.read_u32()?,
         last_expiry: bytes.read_u32()?,
-        links: ChainLinks::from_slice(&bytes.read_list(read_link)?),
+        links: ChainLinks::from(&bytes.read_list(read_link)?[..]),
     };
     let holds = bytes.read_list(|bytes| {
         Some((bytes.read_u64()?, bytes.read_u64().filter(|units| *units <= UNITS_MAX)?))

@@ -41,10 +41,10 @@ pub(crate) enum AllocationPurpose {
 #[derive(Default)]
 pub(crate) struct CostAllocation {
     /// The charges for the table to decide.
-    pub(crate) plain: SmallVec<[Charge; 16]>,
+    pub(crate) plain: SmallVec<Charge, 16>,
     /// The positions in the check that `plain` corresponds to.
     plain_positions: PositionSet,
-    pub(super) links: SmallVec<[LinkPart; 9]>,
+    pub(super) links: SmallVec<LinkPart, 9>,
 }
 
 /// The part that one link or balance has in a check.

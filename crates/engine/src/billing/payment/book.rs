@@ -26,7 +26,7 @@ use crate::time::Now;
 use super::Payments;
 use super::chains::SplitChain;
 
-type ByLink<T> = SmallVec<[T; LINKS_MAX as usize]>;
+type ByLink<T> = SmallVec<T, { LINKS_MAX as usize }>;
 
 /// What a booking or refund has changed on one link.
 #[derive(Clone, Copy, Debug, Default)]
@@ -189,7 +189,7 @@ impl Payments<'_> {
         now: Now,
     ) -> ByLink<LinkChange> {
         let mut rest = units.min(UNITS_MAX);
-        let mut parts = ByLink::from_elem(0, chain.links.len());
+        let mut parts: ByLink<u64> = smallvec::from_elem(0, chain.links.len());
         for (part, link) in parts.iter_mut().zip(chain.links).rev() {
             *part = rest.min(self.paid(link, chain, now));
             rest -= *part;

@@ -24,7 +24,7 @@ use super::chains::SplitChain;
 
 /// The units that open holds would take, by key and source.
 #[derive(Default)]
-pub(crate) struct HeldByLink(SmallVec<[HeldUnits; 8]>);
+pub(crate) struct HeldByLink(SmallVec<HeldUnits, 8>);
 
 struct HeldUnits {
     key: Key,
@@ -129,9 +129,9 @@ impl Payments<'_> {
 
     /// Records in `held` what [`Self::book`] would do to the links for each of one customer's sums.
     fn simulate_booking(&self, holds: &CustomerHolds, now: Now, held: &mut HeldByLink) {
-        let mut upgrades: SmallVec<[QuotaUpgrade; 8]> = SmallVec::new();
+        let mut upgrades: SmallVec<QuotaUpgrade, 8> = SmallVec::new();
         for sum in holds.sums() {
-            let mut links = ChainLinks::from_slice(&sum.terms.links);
+            let mut links = ChainLinks::from(&sum.terms.links[..]);
             for upgrade in &upgrades {
                 upgrade.apply_to(&mut links);
             }

@@ -46,7 +46,7 @@ impl Totals {
 
     #[inline(never)]
     fn prefetch_entries(&self, step: &[Charge]) {
-        let mut addresses = SmallVec::<[[*const u8; 3]; STEP]>::new();
+        let mut addresses = SmallVec::<[*const u8; 3], STEP>::new();
         for charge in step.iter().filter(|charge| self.series_of(charge.limit).is_some()) {
             if let Some(page) = &*self.lock_page(page_of(charge.key))
                 && let Some((key, customer)) = page.probable_entry(&charge.key)
@@ -65,7 +65,7 @@ impl Totals {
 
     #[inline(never)]
     fn prefetch_last_totals(&self, step: &[Charge]) {
-        let mut addresses = SmallVec::<[_; STEP]>::new();
+        let mut addresses = SmallVec::<_, STEP>::new();
         for charge in step.iter().filter(|charge| self.series_of(charge.limit).is_some()) {
             let last = self.with_customer(charge.key, |known| known.totals.last().map(from_ref));
             if let Some(Some(last)) = last {

@@ -563,7 +563,7 @@ impl KeyScheme {
         let sets = self.named_sets();
         let first = sets.iter().find(|(set, _)| has_bit(*set, matched));
         let label = first.map_or(NO_ROUTE.to_owned(), |(_, name)| lossy_text(name));
-        Some(label).filter(|_| !sets.is_empty())
+        (!sets.is_empty()).then_some(label)
     }
 
     /// Returns a counter that cannot be read, with `?` for each unknown key part.

@@ -92,7 +92,7 @@ impl Watcher {
             (&self.follow_up_credits, FOLLOW_UP_RATE, FOLLOW_UP_BURST),
         ] {
             let add = |credits: u32| Some(burst.min(credits + rate / POLLS_PER_SECOND));
-            let _ = credits.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+            let _ = credits.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
         }
     }
 
@@ -111,7 +111,7 @@ impl Watcher {
 
 fn try_take(credits: &AtomicU32) -> bool {
     let take = |credits: u32| credits.checked_sub(1);
-    credits.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+    credits.try_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
 }
 
 /// Sends the lines of one batch to a watcher. Publishes the dropped counts when it is dropped, so
