@@ -28,8 +28,8 @@ jobs:
       matrix:
         include:
           # A binary that is built with this older glibc runs on more systems.
-          - {name: linux-x86_64, runner: ubuntu-24.04, container: "rust:1.95-bookworm"}
-          - {name: linux-aarch64, runner: ubuntu-24.04-arm, container: "rust:1.95-bookworm"}
+          - {name: linux-x86_64, runner: ubuntu-24.04, container: "rust:1.100-bookworm"}
+          - {name: linux-aarch64, runner: ubuntu-24.04-arm, container: "rust:1.100-bookworm"}
           - {name: macos-x86_64, runner: macos-15-intel}
           - {name: macos-arm64, runner: macos-15}
     runs-on: ${{ matrix.runner }}
@@ -38,11 +38,11 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with: {persist-credentials: false}
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - if: matrix.container
         run: apt-get update && apt-get install -y python3-venv
       - uses: actions/setup-node@v5
-        with: {node-version: 22}
+        with: {node-version: 26}
       # Threads race here on the real CPU.
       - run: cargo test --locked --package tollkeeper-engine --package tollkeeper-policy
       - if: runner.os == 'Linux'
@@ -69,7 +69,7 @@ jobs:
     if: github.ref_type == 'tag'
     needs: [check, platform]
     runs-on: ubuntu-24.04
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v5

@@ -157,7 +157,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: envoy
-          image: envoyproxy/envoy:v1.40.0
+          image: envoyproxy/envoy:v1.40.2
           command: [envoy, --config-path, /config/envoy.yaml, --disable-hot-restart]
           readinessProbe:
             tcpSocket: {port: 8080}

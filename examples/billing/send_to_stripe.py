@@ -29,7 +29,7 @@ import sys
 import time
 import uuid
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode, urlsplit
@@ -42,7 +42,6 @@ UNITS_MAX = 10**15 - 1
 FAILURES_MAX = 3  # Each failure may leave a row in doubt, so stop early during an outage.
 CLOCK_CHANGE_MAX = timedelta(hours=2)
 DAY = timedelta(days=1)
-UTC = timezone.utc  # noqa: UP017, `datetime.UTC` needs Python 3.11.
 DAYS_OF_EVERY_MONTH = 28
 OLDEST_SUBSCRIPTION = datetime(2011, 1, 1, tzinfo=UTC)  # Stripe launched in 2011.
 CUSTOMER = "stripe_customer_id"
@@ -87,7 +86,7 @@ class Gap:
     directions: set[str] = field(default_factory=set)
 
     @classmethod
-    def parse(cls, name: str) -> "Gap":
+    def parse(cls, name: str) -> Gap:
         match = re.fullmatch(r"(\w+)@([-:T0-9]{19}Z)/([-:T0-9]{19}Z)", name)
         if not match:
             raise Stop(f"expected a gap such as node_lost@2026-11-20T12:00:00Z/2026-11-20T12:00:04Z, but got {name}")

@@ -4,11 +4,15 @@ runs:
   using: composite
   steps:
     - shell: bash
-      run: rustup toolchain install 1.95 --profile default && rustup default 1.95
+      run: rustup toolchain install 1.100 --profile default && rustup default 1.100
     - uses: actions/setup-python@v6
-      with: {python-version: "3.11"}
+      with: {python-version-file: .python-version}
     - uses: actions/setup-node@v5
-      with: {node-version: 20}
+      with: {node-version: 26}
+    - uses: actions/setup-go@v6
+      with: {go-version: "1.27", cache: false}
+    - uses: actions/setup-java@v5
+      with: {distribution: temurin, java-version: 25}
     # For the programs of conda-forge, such as Caddy, Traefik, Valkey and Helm.
     - uses: mamba-org/setup-micromamba@v2
       with: {init-shell: none}

@@ -7,8 +7,8 @@ work=${CLIENTS_WORK:?set CLIENTS_WORK to a directory for tools and builds}/java
 mkdir -p "$work"
 work=$(cd "$work" && pwd)
 
-if ! command -v mvn >/dev/null || ! javac --release 17 --version &>/dev/null; then
-    echo "Maven, or a JDK of version 17 or later, is missing" >&2
+if ! command -v mvn >/dev/null || ! javac --release 25 --version &>/dev/null; then
+    echo "Maven, or a JDK of version 25 or later, is missing" >&2
     exit 77
 fi
 

@@ -14,7 +14,7 @@ const recipe = (name) => readme.split(`In **${name}**`)[1].split(/```(?:js)?\n/)
 
 const dependencies = {
   ...Object.fromEntries(
-    ["common", "core", "platform-express"].map((name) => [`@nestjs/${name}`, "12.6.3"]),
+    ["common", "core", "platform-express"].map((name) => [`@nestjs/${name}`, "12.9.0"]),
   ),
   "reflect-metadata": "0.2.2",
   rxjs: "7.8.2",

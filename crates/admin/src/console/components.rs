@@ -1,4 +1,4 @@
-//! Html and helpers that several console pages share.
+//! Markup and helpers that several console pages share.
 
 use maud::{Html, html};
 use serde_json::{Map, Value, json};

@@ -1,6 +1,6 @@
 module callers
 
-go 1.26.0
+go 1.27
 
 require (
 	github.com/go-redis/redis_rate/v10 v10.0.1
@@ -12,5 +12,5 @@ require (
 	github.com/cespare/xxhash/v2 v2.3.0 // indirect
 	github.com/pkg/errors v0.9.1 // indirect
 	go.uber.org/atomic v1.12.0 // indirect
-	golang.org/x/sys v0.50.0 // indirect
+	golang.org/x/sys v0.51.0 // indirect
 )
