@@ -18,7 +18,7 @@ use super::confirmation::warn_unconfirmed;
 use super::http::retrying::RetryingClient;
 use super::http::{AdminClient, AdminError};
 use super::text::{pluralize, printable};
-use super::{fail, print_note, succeed, warn};
+use super::{fail, print_note, print_output, succeed, warn};
 
 pub(super) const FEEDBACK: Feedback = Feedback { warn, progress_bar };
 
@@ -83,7 +83,7 @@ impl ImportArgs {
             report["error"] = json!(result.as_ref().err().map(ToString::to_string));
             report["errors"] = plan.problems.json();
             report["warnings"] = plan.warnings.json();
-            succeed(&report.to_string());
+            print_output(&report.to_string());
         } else if *is_planned && (result.is_ok() || self.options.dry_run) {
             let mut parts = Vec::new();
             for (index, (_, label, number)) in counts.into_iter().enumerate() {
@@ -93,7 +93,7 @@ impl ImportArgs {
             }
             let dry_run =
                 if self.options.dry_run { "dry run, which changes nothing: " } else { "" };
-            succeed(&format!("{dry_run}{}", parts.join(" · ")));
+            print_output(&format!("{dry_run}{}", parts.join(" · ")));
         }
 
         let Err(error) = result else { return ExitCode::SUCCESS };

@@ -26,7 +26,7 @@ use crate::tls::{Credentials, KEY, explain, provider};
 use super::connection::{TlsArgs, TokenArgs};
 use super::text::duration;
 use super::wrong_address::admin_address_hint;
-use super::{fail, liveness, succeed};
+use super::{fail, liveness, print_output};
 
 use addresses::{AdminAddress, AdminAddresses};
 
@@ -102,7 +102,7 @@ impl AdminClient {
     ) -> ExitCode {
         match answer.map(|(answer, json)| (text(answer), json)) {
             Ok(((text, code), json)) => {
-                succeed(if self.json { &json } else { &text });
+                print_output(if self.json { &json } else { &text });
                 code.into()
             }
             Err(error) => error.print(self),

@@ -306,8 +306,12 @@ fn fail_with(error: impl std::error::Error) -> ExitCode {
 }
 
 /// Prints `text` to standard output. Write errors, such as a closed pipe, are ignored.
-fn succeed(text: &str) -> ExitCode {
+fn print_output(text: &str) {
     let _ = print_lines(&mut std::io::stdout().lock(), text.trim_end());
+}
+
+fn succeed(text: &str) -> ExitCode {
+    print_output(text);
     ExitCode::SUCCESS
 }
 

@@ -10,7 +10,7 @@ use tollkeeper_protocol::PermitId;
 use crate::policy::version_text;
 
 use super::connection::{CommandError, ServerArgs, block_on};
-use super::{parse_duration_arg, succeed, text};
+use super::{parse_duration_arg, print_output, text};
 
 /// The exit code of `renew` if the permit was released or has expired.
 const EXIT_NOT_HELD: u8 = 1;
@@ -62,7 +62,7 @@ impl Release {
             let policy_version = version_text(answer.provenance.policy_version);
 
             let units = answer.units;
-            succeed(&if json {
+            print_output(&if json {
                 json!({ "units": units, "policy_version": policy_version }).to_string()
             } else if units == 0 {
                 "nothing to release · the permit is not held".to_owned()
@@ -82,7 +82,7 @@ impl Renew {
             let policy_version = version_text(answer.provenance.policy_version);
             let expires = answer.expires_nanos;
 
-            succeed(&if json {
+            print_output(&if json {
                 json!({ "expires_ns": expires, "policy_version": policy_version }).to_string()
             } else if let Some(nanos) = expires {
                 format!("renewed · ends in {}", text::duration(nanos))

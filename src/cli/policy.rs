@@ -235,7 +235,7 @@ impl Sources {
                     print(&summary::as_text(&prefix, &policy, customers));
                 }
                 Err(error) => {
-                    error.print();
+                    let _ = error.print();
                 }
             }
         }
@@ -262,7 +262,7 @@ impl Sources {
                 }
                 Err(error) => {
                     if !self.json {
-                        error.print();
+                        let _ = error.print();
                     }
                     errors.extend(error.as_json());
                 }

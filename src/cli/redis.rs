@@ -20,7 +20,7 @@ use crate::tls::blocking::config_with_system_roots;
 
 use super::connection::{TlsArgs, TokenArgs};
 use super::text::pluralize;
-use super::{CommandResult, fail, fail_with, print_note, succeed};
+use super::{CommandResult, fail, fail_with, print_note, print_output};
 
 const EXIT_INCOMPLETE: u8 = 1;
 
@@ -207,7 +207,7 @@ impl Import {
 
     fn print(&self, tally: &KeyTally) {
         let format = if self.json { report::json } else { report::text };
-        succeed(&format(tally, self.mode()));
+        print_output(&format(tally, self.mode()));
     }
 }
 

@@ -12,7 +12,7 @@ use crate::replay::{Outcome, Replay, ReplayError, Report, gate, page, text};
 use super::bulk::FEEDBACK;
 use super::policy::PolicyError;
 use super::request::Attribute;
-use super::{fail, succeed, warn};
+use super::{fail, print_output, succeed, warn};
 
 /// The exit code when `--max-denied` or `--max-unread` is exceeded.
 const EXIT_GATE_FAILED: u8 = 1;
@@ -190,16 +190,16 @@ impl ReplayArgs {
 
     fn print(&self, report: &Report) -> Result<(), ReplayError> {
         if self.json {
-            succeed(&serde_json::json!(report).to_string());
+            print_output(&serde_json::json!(report).to_string());
         } else if self.policy.is_some() {
-            succeed(&text::render(report, self.top));
+            print_output(&text::render(report, self.top));
         } else {
             for caveat in text::caveats(report) {
                 // Caveats go to stderr, so that stdout can be redirected to a policy file.
                 warn(&caveat);
             }
             if let Some(policy) = &report.policy {
-                succeed(policy);
+                print_output(policy);
             }
         }
 

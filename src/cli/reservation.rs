@@ -17,7 +17,7 @@ use super::argument_error::ArgumentError;
 use super::check::print_decision;
 use super::connection::{CommandError, ServerArgs, block_on};
 use super::request::{Cost, Costs, IdempotencyKeyArg, RequestArgs, check_meters};
-use super::{fail, succeed, text};
+use super::{fail, print_output, text};
 
 /// The exit code when the extra units are denied, or the reservation's state does not allow the
 /// step.
@@ -216,7 +216,7 @@ impl ReservationArgs {
                 ),
             };
 
-            succeed(&if self.json { as_json(&receipt).to_string() } else { line });
+            print_output(&if self.json { as_json(&receipt).to_string() } else { line });
             Ok(ExitCode::from(code))
         })
     }

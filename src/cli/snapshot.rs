@@ -13,7 +13,7 @@ use crate::disk::{
 };
 
 use super::http::AdminClient;
-use super::{fail, succeed};
+use super::{fail, print_output, succeed};
 
 /// How long to wait for an unresponsive server. The snapshot itself may take longer.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -79,7 +79,7 @@ impl Inspect {
             (Ok(verified), Ok(limits)) => succeed(&as_text(&verified, limits.len())),
             (Err(damage), _) | (_, Err(damage)) => {
                 if self.json {
-                    succeed(&damage_as_json(&damage).to_string());
+                    print_output(&damage_as_json(&damage).to_string());
                 }
                 fail(&format!("{name} is damaged: {damage}"))
             }

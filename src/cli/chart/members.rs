@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::admin::bodies::ClusterStatus;
 use crate::cli::backup::newest_backup;
-use crate::cli::succeed;
+use crate::cli::print_output;
 use crate::disk::has_instance;
 use crate::node::{self, RestoreTarget, stable_node_id};
 
@@ -195,7 +195,7 @@ impl Members {
             }
         } else {
             first.post("/v1/cluster/init", &json!({ "members": revision.members() }))?;
-            succeed("created the cluster");
+            print_output("created the cluster");
         }
         Err(ChartError::Retryable("the new cluster is electing a leader".to_owned()))
     }
@@ -221,7 +221,7 @@ fn restore(backup: &Path, data: &Path, restore_target: &RestoreTarget) -> Result
     let unreadable = |source| ChartError::Unreadable { path: backup.into(), source };
     let file = newest_backup(backup).map_err(unreadable)?;
     let counters = node::restore_backup(&file, data, restore_target)?.counters;
-    succeed(&format!("restored {counters} counters from {}", file.display()));
+    print_output(&format!("restored {counters} counters from {}", file.display()));
     Ok(())
 }
 
@@ -255,6 +255,6 @@ fn add_voter(leader: &Pod, pod: &Pod) -> Result<(), ChartError> {
         return Err(ChartError::Retryable(format!("{} is catching up", pod.name)));
     }
 
-    succeed(&format!("{} is now a voter, as node {}", pod.name, added["node"]));
+    print_output(&format!("{} is now a voter, as node {}", pod.name, added["node"]));
     Ok(())
 }

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::cli::policy::{DUMMY_SEED, load_with_files};
-use crate::cli::{succeed, warn};
+use crate::cli::{print_output, warn};
 
 use super::ChartError;
 use super::pods::{Pod, Revision};
@@ -41,7 +41,7 @@ pub(super) fn check(revision: &Revision) -> Result<(), ChartError> {
 pub(super) fn apply(revision: &Revision, text: &str) -> Result<(), ChartError> {
     let body = json!({ "origin": ORIGIN, "files": [{ "name": POLICY_FILE, "text": text }] });
     ready_pod(revision)?.post("/v1/policy", &body)?;
-    succeed("the policy is in force");
+    print_output("the policy is in force");
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
-use crate::cli::succeed;
+use crate::cli::print_output;
 use crate::engine::cold_sort::ColdSort;
 use crate::node::stable_node_id;
 
@@ -203,7 +203,7 @@ fn retire_node_id(old: &Revision, stable_id: u64, retired_ids: &[u64]) -> Result
     leaving.cold_sort_by_key(|member| member.reachable);
     for member in leaving {
         leader.post("/v1/cluster/remove", &json!({ "node": member.node }))?;
-        succeed(&format!("removed node {}", member.node));
+        print_output(&format!("removed node {}", member.node));
     }
     Ok(())
 }

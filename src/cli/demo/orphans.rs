@@ -24,7 +24,7 @@ pub(in crate::cli) fn exit_with_demo(directory: PathBuf) {
         }
 
         // The exec failed, as it does if the binary was deleted. Clean up on a best-effort basis.
-        remove(&directory);
+        let _ = remove(&directory);
         std::process::exit(EXIT_FAILED.into());
     });
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use console::{Term, style, truncate_str};
 
-use crate::cli::succeed;
+use crate::cli::print_output;
 
 use super::input::is_in_foreground;
 
@@ -43,7 +43,7 @@ pub(super) struct DemoScreen {
 impl DemoScreen {
     /// Prints the welcome text.
     pub(super) fn open(welcome: String) -> Self {
-        succeed(&welcome);
+        print_output(&welcome);
         Self { welcome, drawn_size: Some(Term::stdout().size()), ..Self::default() }
     }
 
@@ -85,7 +85,7 @@ impl DemoScreen {
         let (height, width) = Term::stdout().size();
         if self.drawn_size != Some((height, width)) {
             write(ERASE_SCREEN)?;
-            succeed(&self.welcome);
+            print_output(&self.welcome);
             self.drawn_size = Some((height, width));
             self.drawn_lines = 0;
         }

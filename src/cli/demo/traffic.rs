@@ -52,7 +52,7 @@ fn run_customer(
     mut balancer: Balancer,
     tally: &Mutex<Tally>,
 ) {
-    for number in 1_u64.. {
+    for number in 1..u64::MAX {
         // With an idempotency key, a retried request is charged only once.
         body["request_id"] = format!("{}-{number}", customer.customer.name).into();
         let sent_at = Instant::now();

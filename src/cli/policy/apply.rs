@@ -22,7 +22,7 @@ use crate::admin::bodies::{
 };
 use crate::admin::humanize::printable_label;
 use crate::cli::http::{AdminClient, AdminError, AdminResult};
-use crate::cli::{CommandResult, fail, parse_duration_arg, succeed, warn};
+use crate::cli::{CommandResult, fail, parse_duration_arg, print_output, succeed, warn};
 use crate::policy::{Policy, version_text};
 
 use super::irreversible::Deletions;
@@ -292,7 +292,7 @@ impl Apply {
             if guarded.watch.is_recorded()
                 && let Err(error) = client.submit(&request)
             {
-                error.print(&client.node);
+                let _ = error.print(&client.node);
                 print_warning("the history may lack this verdict");
             }
         };
@@ -322,7 +322,7 @@ impl Apply {
                         ("rolled_back", ExitCode::from(EXIT_ROLLED_BACK))
                     }
                     Err(error) => {
-                        error.print(&client.node);
+                        let _ = error.print(&client.node);
                         ("error", fail(&format!("the rollback failed; {undo}")))
                     }
                 }
@@ -396,7 +396,7 @@ impl RunningPolicy {
         let Some(running) = history.policies.first() else {
             return Ok(Self { sequence: None, disabled, files: Vec::new(), history: Vec::new() });
         };
-        let sequence = Some(running.sequence).filter(|_| disabled.is_none());
+        let sequence = disabled.is_none().then_some(running.sequence);
         let history = sequence.map(|_| history.policies.clone()).unwrap_or_default();
         Ok(Self { sequence, disabled, files: read_files(node, sequence)?, history })
     }
@@ -497,7 +497,7 @@ impl PolicyClient {
             fields.insert("required_attributes".to_owned(), preview.required_as_json().into());
             fields.insert("deletions".to_owned(), preview.deletions.as_json());
         } else {
-            succeed(&preview.text());
+            print_output(&preview.text());
         }
         preview.warn_of_renames();
         fields
@@ -517,7 +517,7 @@ impl PolicyClient {
             print_warning(warning);
         }
         if !self.node.json {
-            succeed(&format!(
+            print_output(&format!(
                 "policy {version} is in effect on all nodes that the leader can reach"
             ));
         }
@@ -528,7 +528,7 @@ impl PolicyClient {
         if self.node.json {
             let mut object: JsonFields = serde_json::from_str(response).unwrap_or_default();
             object.extend(fields);
-            succeed(&Value::Object(object).to_string());
+            print_output(&Value::Object(object).to_string());
         }
     }
 }

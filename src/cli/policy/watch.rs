@@ -138,7 +138,7 @@ impl Watch {
                     }
                 }
                 Err(error) if is_over && final_retries == FINAL_RETRIES_MAX => {
-                    error.print(node);
+                    let _ = error.print(node);
                     return WatchOutcome::Unobserved;
                 }
                 // The counts are cumulative, so the next report makes up for this one.

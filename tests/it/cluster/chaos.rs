@@ -173,14 +173,14 @@ fn max_within(admitted: &[Admitted], window: u64) -> usize {
         let mut at = starts.partition_point(|&start| start < admission.called) + 1;
         while at < counts.len() {
             counts[at] += 1;
-            at += at & at.wrapping_neg();
+            at += at.isolate_lowest_one();
         }
         all += 1;
         let begin = (admission.replied + 1).saturating_sub(window);
         let (mut at, mut earlier) = (starts.partition_point(|&start| start < begin), 0);
         while at > 0 {
             earlier += counts[at];
-            at -= at & at.wrapping_neg();
+            at -= at.isolate_lowest_one();
         }
         worst = worst.max(all - earlier);
     }

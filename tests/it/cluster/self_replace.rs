@@ -17,8 +17,8 @@ fn three(name: &str) -> Fleet {
     for words in ["cert ca", "cert node --cluster test 1=a 2=b 3=c"] {
         run(command(words.split(' ')).current_dir(&certificates)).assert_success();
     }
-    for node in 0..3 {
-        fleet.environment[node].push(("TOLLKEEPER_TLS".into(), format!("tls/node-{}", node + 1)));
+    for (node, environment) in fleet.environment[..3].iter_mut().enumerate() {
+        environment.push(("TOLLKEEPER_TLS".into(), format!("tls/node-{}", node + 1)));
     }
     fleet.flags = vec!["--self-replace".to_owned()];
     fleet

@@ -51,7 +51,7 @@ fn load(fleet: &Fleet) -> Runtime {
             let args = CheckArgs::new().value("method", method).value("path", path);
             let args = args.value("team", team).value("tier", "pro").value("ip", "203.0.113.9");
             runtime.spawn(async move {
-                for sent in 0_u64.. {
+                for sent in 0..u64::MAX {
                     let (client, shop, args) = (client.clone(), shop.clone(), args.clone());
                     tokio::spawn(async move { client.check(&shop, &args).await.is_ok() });
                     let wave = 1.0 + ((sent * pause) as f64 / 2500.0).sin() / 3.0;

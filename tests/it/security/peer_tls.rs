@@ -57,9 +57,9 @@ fn unauthenticated_clients_at_a_peer_port_learn_nothing_and_change_nothing() {
     let certs = Certificates::new("peer-tls-strangers");
     certs.generate(&["node", "--cluster", CLUSTER, "1=127.0.0.1", "2=127.0.0.1", "3=127.0.0.1"]);
     let mut fleet = Fleet::plan("peer-tls", POLICY, 3);
-    for node in 0..3 {
+    for (node, environment) in fleet.environment[..3].iter_mut().enumerate() {
         let certificates = certs.path(&format!("node-{}", node + 1));
-        fleet.environment[node].push(("TOLLKEEPER_TLS".to_owned(), certificates));
+        environment.push(("TOLLKEEPER_TLS".to_owned(), certificates));
     }
     fleet.init(3);
     let port = fleet.node_addresses[0].peers;

@@ -396,9 +396,8 @@ impl FallbackModel {
         let (mut shares, mut seen) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
         for CompletedCall { call, incarnation, response, replied_at, .. } in &self.completed {
             let LogRecord { allowed_at, timestamp, .. } = self.logged[&call.request_key];
-            let by = Some(*incarnation).filter(|_| {
-                response.decided_by == DecidedBy::LocalFallback && allowed_at.is_none()
-            });
+            let is_local = response.decided_by == DecidedBy::LocalFallback && allowed_at.is_none();
+            let by = is_local.then_some(*incarnation);
             // After a deferred charge, the log treats the idempotency key as completed.
             let is_replay =
                 response.decided_by == DecidedBy::Log && allowed_at.is_none() && call.id.is_some();

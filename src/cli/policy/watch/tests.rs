@@ -271,7 +271,7 @@ impl Scenario {
         let mut finding = None;
         for second in 0..self.watch_seconds {
             self.send(second, &new, &mut after, &mut truth);
-            let before = Some(&before).filter(|_| !self.is_baseline_lost);
+            let before = (!self.is_baseline_lost).then_some(&before);
             let is_final = second + 1 == self.watch_seconds;
             if second > 0 && !matches!(finding, Some(Finding::Harm(_))) {
                 finding = Evidence { before, after: &after, is_final }.judge(&scope);
