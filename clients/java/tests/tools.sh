@@ -15,7 +15,7 @@ fi
 # maven ARGUMENT...: runs Maven, and exits with 77 if a download fails.
 maven() {
     MAVEN_OPTS="-XX:TieredStopAtLevel=1 -XX:+UseSerialGC ${MAVEN_OPTS:-}" \
-        mvn --batch-mode --no-transfer-progress -Dmaven.repo.local="$work/repository" \
+        mvn --batch-mode --no-transfer-progress --ignore-transitive-repositories -Dmaven.repo.local="$work/repository" \
         -Daether.dependencyCollector.impl=bf -Dmaven.compiler.failOnWarning=true "$@" 2>&1 |
         tee "$work/maven.log" && return
     if grep -q 'Could not transfer artifact' "$work/maven.log"; then

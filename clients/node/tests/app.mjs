@@ -4,7 +4,7 @@ import { Readable } from "node:stream";
 import { json, text } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { parse as parseCookies } from "cookie";
+import { parseCookie } from "cookie";
 import { Client, decisionOf, TollkeeperError } from "tollkeeper";
 
 const { env } = process;
@@ -36,7 +36,7 @@ const options = (headersOf, bodyOf, captcha) => ({
 });
 
 /** The plugins of Express and Fastify for cookies use the package `cookie`. */
-function seen(request, headers, body, session = parseCookies(headers.cookie ?? "").sid) {
+function seen(request, headers, body, session = parseCookie(headers.cookie ?? "").sid) {
   const decided = decisionOf(request);
   const [scheme, token] = (headers.authorization ?? "").split(/\s+/);
   return {

@@ -27,12 +27,12 @@
     <dependency>
       <groupId>com.bucket4j</groupId>
       <artifactId>bucket4j_jdk17-lettuce</artifactId>
-      <version>8.19.0</version>
+      <version>8.17.0</version>
     </dependency>
     <dependency>
       <groupId>com.bucket4j</groupId>
       <artifactId>bucket4j_jdk17-jedis</artifactId>
-      <version>8.19.0</version>
+      <version>8.17.0</version>
     </dependency>
     <dependency>
       <groupId>redis.clients</groupId>
