@@ -6,8 +6,8 @@ from servers import HOME
 
 def compiled_callers() -> Iterator[list[object]]:
     """Yields the command of each caller that has been built."""
-    if (HOME / "maven/Caller.class").exists():
-        yield ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{HOME}/maven:{HOME}/maven/lib/*", "Caller"]
+    if (HOME / "maven/callers/Caller.class").exists():
+        yield ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{HOME}/maven:{HOME}/maven/lib/*", "callers.Caller"]
     else:
         print("SKIPPED the limiters for Java: they need Maven, and `run install all`")
     if (HOME / "go-caller").exists():

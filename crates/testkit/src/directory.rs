@@ -1,7 +1,7 @@
 //! Temporary directories inside Cargo's target directory. `/tmp` is avoided because it may be in
 //! memory.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// A temporary directory that is removed on drop.
 pub struct Directory(pub PathBuf);
@@ -30,9 +30,10 @@ impl Drop for Directory {
     }
 }
 
-/// Returns Cargo's profile directory, such as `target/debug`. The running test is in its `deps`
+/// Returns Cargo's profile directory, such as `target/debug`. The running test is below its `build`
 /// subdirectory.
 pub(crate) fn profile_directory() -> PathBuf {
     let test = std::env::current_exe().unwrap();
-    test.ancestors().nth(2).unwrap().to_owned()
+    let build = test.ancestors().find(|path| path.ends_with("build"));
+    build.and_then(Path::parent).expect("a test that Cargo has built").to_owned()
 }

@@ -1,3 +1,5 @@
+package callers;
+
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import io.github.bucket4j.BucketConfiguration;
