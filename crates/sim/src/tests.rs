@@ -430,6 +430,15 @@ fn departures_seeds() {
     run_seeds(Scenario::Departures, tiered(1, 1, 100));
 }
 
+/// In this run, a node denies a request just before its last shutdown, and so stops with a deferred
+/// write.
+#[test]
+fn removing_a_node_that_stopped_with_a_request_in_doubt_leaves_a_gap() {
+    let report = run_on_own_thread(178, Scenario::Departures, false);
+    assert!(!matches!(report.verdict, Verdict::Violated(_)), "{}", summary(&report));
+    assert!(report.tally.with_gaps > 0, "{}", summary(&report));
+}
+
 #[test]
 #[ignore = "takes long; .ci/long runs it"]
 fn departures_campaign() {

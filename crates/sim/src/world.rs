@@ -107,6 +107,9 @@ pub(super) struct World {
     expired_lease_term: Option<u64>,
     /// Whether the faults are so mild that they must leave no gap and lose no write.
     is_mild: bool,
+    /// Whether a node was removed after a shutdown that was too soon after a denial to learn its
+    /// outcome in the log.
+    has_lost_request_in_doubt: bool,
     /// The largest difference seen between the cluster's wall time and the clients'.
     skew: tollkeeper_engine::time::Nanos,
     /// The last policy version that was proposed.
@@ -187,6 +190,7 @@ impl World {
             writes: Vec::new(),
             expired_lease_term: None,
             is_mild: false,
+            has_lost_request_in_doubt: false,
             skew: Default::default(),
             policy: FIRST_POLICY,
             healed_at: None,

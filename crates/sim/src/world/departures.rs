@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use tollkeeper_cluster::{CatchUpStatus, ClusterNode, MembershipChanges, release_shares};
+use tollkeeper_engine::billing::totals::to_epoch_secs;
 use tollkeeper_engine::time::UtcTime;
 use tollkeeper_service::Service;
 
@@ -19,6 +20,12 @@ use crate::node::member;
 use super::{FAULTS_FROM, World};
 
 const STEP_TICKS_MAX: u64 = 30_000;
+
+/// How long a shutdown waits for deferred writes, as in the `node` crate.
+const FLUSH_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// A denied request stays in doubt for this much longer than a shutdown waits.
+const IN_DOUBT_EXCESS_SECS: u32 = 1;
 
 /// What happens to a node before it is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,7 +95,7 @@ impl World {
                 self.stop_gracefully(node);
                 self.start(node);
                 self.serve_for(1500);
-                self.stop_gracefully(node);
+                self.has_lost_request_in_doubt |= self.stop_gracefully(node);
                 self.serve_for(2100);
             }
             Departure::DiskLostWhileIsolated => {
@@ -140,7 +147,10 @@ impl World {
         self.nodes[node].down_until = u64::MAX;
     }
 
-    fn stop_gracefully(&mut self, node: usize) {
+    /// Returns whether the node was left with deferred writes, all of them too recent to resolve.
+    fn stop_gracefully(&mut self, node: usize) -> bool {
+        let recent_from = to_epoch_secs(self.wall_time()) - IN_DOUBT_EXCESS_SECS;
+        let (sender, mut receiver) = oneshot::channel();
         let up = self.running_node(node);
         let cluster_node = Arc::clone(&up.cluster_node);
         let service = Arc::clone(up.host.service());
@@ -157,11 +167,14 @@ impl World {
                 release_shares(&cluster_node).await;
                 let _ = cluster_node.leadership().transfer(None).await;
             };
-            let _ = timeout(Duration::from_secs(3), async { tokio::join!(flushed, left) }).await;
+            let _ = timeout(FLUSH_TIME_MAX, async { tokio::join!(flushed, left) }).await;
+            let _ = sender.send(service.deferred_writes().totals_at_risk());
             has_left.store(true, Ordering::Relaxed);
         });
         self.serve_until("the stop", |world| world.nodes[node].process.is_none().then_some(()));
         self.power_off(node);
+        let at_risk = receiver.try_recv().unwrap_or_default();
+        !at_risk.is_empty() && at_risk.values().all(|span| span.to >= recent_from)
     }
 
     /// Runs `command` at the current leader until it returns true.

@@ -177,9 +177,11 @@ impl World {
         totals_row(totals, charges, &days).check(entries, skew)?;
         let may_lack_memory =
             self.ledger_clients.as_ref().unwrap().has_memory_pressure && path != "/deny";
+        let has_lost_request_in_doubt = self.has_lost_request_in_doubt;
         let is_needed = |cause| match cause {
             GapCause::NoCapacity => may_lack_memory,
             GapCause::Uncounted => path == "/allow",
+            GapCause::NodeLost => has_lost_request_in_doubt,
             GapCause::InDoubt => entries.iter().any(|entry| entry.is_contradicted),
             _ => false,
         };
