@@ -19,6 +19,8 @@ import time
 import urllib.request
 from pathlib import Path
 
+# An image has no ld.so.cache, so its libraries must be in the system's directory.
+LDD = "LD_LIBRARY_PATH=/lib/$(uname -m)-linux-gnu ldd"
 CONTROLLERS = ["cpu", "cpuacct", "cpuset", "memory", "devices", "freezer", "blkio", "pids", "systemd", "unified"]
 PROGRAMS = ["kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet", "kubectl", "helm"]
 PROGRAMS += ["etcd", "runc", "containerd", "ctr", "buildah", "ip", "openssl"]
@@ -187,7 +189,7 @@ def build_image(tag, programs, lines="", prepare="true", loads=True):
     for program in programs:
         path = shutil.which(program)
         sh(f"install -D {path} {root}/usr/bin/{Path(program).name}")
-        sh(f"(ldd {path} | grep -o '/[^ ]*' || true) | xargs -I @ install -D @ {root}@")
+        sh(f"({LDD} {path} | grep -o '/[^ ]*' || true) | xargs -I @ install -D @ {root}@")
     sh(f"cd {root}; {prepare}")
     Path("Containerfile").write_text(f"FROM scratch\nCOPY . /\nENV PATH=/usr/bin\n{lines}\n")
     buildah(f"build --pull-never --file $PWD/Containerfile --tag {tag} {root}")
