@@ -277,6 +277,13 @@ mod tests {
         assert_eq!((list.items()[0].text(), list.items()[1].line), (Some("x*"), 4));
     }
 
+    /// Neither is valid YAML, but releases import such files.
+    #[test]
+    fn unindented_lines_in_quotes_and_control_characters_in_comments_are_accepted() {
+        let node = read("a:\n- \"b\nc\"\n# \x1b[0m\n").unwrap().remove(0);
+        assert_eq!(node.find("a").unwrap().items()[0].text(), Some("b c"));
+    }
+
     #[test]
     fn of_several_merged_tables_the_first_holds() {
         let text = "a: &a {x: 1, y: 1}\nb: &b {x: 2, z: 2}\nc: {<<: [*a, *b], y: 3}\n";
