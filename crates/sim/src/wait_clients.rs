@@ -81,6 +81,7 @@ struct BinaryState {
     gives_up_at: u64,
     /// Whether the client has missed the outcome of an attempt.
     is_in_doubt: bool,
+    is_last_try: bool,
     is_in_wait: bool,
     has_moved: bool,
 }
@@ -301,6 +302,11 @@ impl WaitClients {
                     caller.on_unknown_outcome(world);
                 }
                 caller.sent_at = world.tick;
+                // Section 9.1 lets a client resend its last try only after these errors.
+                caller.binary.is_last_try &= !matches!(
+                    error,
+                    CheckError::StaleHandle(_) | CheckError::Undecided(SubmitError::Stopping)
+                );
             }
             Some(Reply::Decided(_)) => unreachable!("a decision ends the check"),
             None if caller.task.is_some() => {
@@ -311,7 +317,9 @@ impl WaitClients {
                     caller.disconnect();
                 }
             }
-            None if world.tick >= caller.binary.gives_up_at => return false,
+            None if caller.binary.is_last_try || world.tick >= caller.binary.gives_up_at => {
+                return false;
+            }
             None => {
                 if world.tick >= caller.sent_at + RETRY_PAUSE_TICKS
                     && let Some(node) = self.pick_node(world)
@@ -333,7 +341,7 @@ impl WaitClients {
             caller.binary.sequence = self.sequence;
         }
         caller.binary.gives_up_at = world.tick + OVERALL_TICKS - ATTEMPT_TICKS;
-        caller.binary.is_in_wait = false;
+        (caller.binary.is_in_wait, caller.binary.is_last_try) = (false, false);
     }
 
     fn send_check(
@@ -347,6 +355,7 @@ impl WaitClients {
         caller.binary.has_moved |= ticket.is_some() && node != caller.node;
         (caller.node, caller.boot) = (node, world.boot(node));
         let is_last = ticket.is_none() && world.tick + ATTEMPT_TICKS >= gives_up_at;
+        caller.binary.is_last_try = is_last;
         let attempt = if is_last { Attempt::Last } else { Attempt::NotLast };
         let id = RequestId::Numbered { session: self.session.unwrap(), sequence };
         let decider = &world.enter(node).decider;

@@ -164,14 +164,25 @@ impl FallbackDecider<'_> {
             admission,
             now,
         );
-        // A leaving node sends its callers to other nodes. If it tracked their earlier attempts, it
-        // would never finish flushing.
-        if matches!(fallback, Fallback::Fail(CheckError::Undecided(SubmitError::Stopping)))
-            && self.leave_state.refuses_billable()
-        {
-            request.is_last_attempt = false;
+        if let Fallback::Fail(error) = fallback {
+            request.is_last_attempt &= !self.calls_for_resend(error, requests.item(index).id());
         }
         (fallback, Some(request))
+    }
+
+    /// Returns whether a caller sends even its last attempt again after `error`. The node must not
+    /// undo such a request, because the next attempt may be allowed.
+    fn calls_for_resend(self, error: CheckError, id: Option<RequestId>) -> bool {
+        let is_numbered = matches!(id, Some(RequestId::Numbered { .. }));
+        match error {
+            CheckError::StaleHandle(_) => is_numbered,
+            // A leaving node sends all callers to other nodes. If it tracked their earlier attempts,
+            // it would never finish flushing.
+            CheckError::Undecided(SubmitError::Stopping) => {
+                is_numbered || self.leave_state.refuses_billable()
+            }
+            _ => false,
+        }
     }
 
     /// Selects the fallback from the error, any outage override, and the limits'

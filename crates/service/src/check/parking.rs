@@ -158,6 +158,7 @@ impl RequestBatch {
 
             drop(slot);
             waiter = PermitWaiter::enqueue(&service, waiter, item, self.loaded(), max_wait);
+            waiter.iter().for_each(|waiter| waiter.raise_age(waited.elapsed()));
             let Some(stage) = await_turn(&service, waiter.as_ref(), caller_left.as_mut()).await
             else {
                 return;

@@ -31,6 +31,10 @@ use super::request::{ItemOutcome, ItemView, NextAttempt, Ticket, WaitStage};
 /// How soon the queue notices a permit that has expired, or was released at another node.
 const SCAN_INTERVAL: Duration = Duration::from_millis(5);
 
+/// How far a ticket may be ahead of cluster time. If the last ticket is further ahead, that time has
+/// moved backwards, as it can after an outage.
+const TICKET_LEAD_MAX: Nanos = Nanos::from_millis(100);
+
 /// The state of the queue. Relaxed ordering is enough, because the lock guards all that matters.
 #[derive(Default)]
 pub(super) struct PermitQueueState {
@@ -82,7 +86,8 @@ impl<'a> PermitQueue<'a> {
 
     /// Returns the ticket for a check that arrives at `now`.
     pub fn issue_ticket(self, now: Timestamp) -> Ticket {
-        let next = |last: u64| now.as_nanos().max(last.saturating_add(1));
+        let unique = now.as_nanos()..now.after(TICKET_LEAD_MAX).as_nanos();
+        let next = |last: u64| if unique.contains(&last) { last + 1 } else { unique.start };
         let last_ticket = &self.state().last_ticket;
         Ticket(next(last_ticket.update(Ordering::Relaxed, Ordering::Relaxed, next)))
     }
@@ -303,7 +308,7 @@ impl PermitWaiter {
         Some(previous.filter(is_same).unwrap_or_else(|| Self { place }))
     }
 
-    /// Returns the ticket, which may be later than the item's if that was in use.
+    /// Returns the ticket, which differs from the item's if that was in use or in the future.
     pub fn ticket(&self) -> Ticket {
         self.place.ticket
     }
@@ -334,6 +339,14 @@ impl PermitWaiter {
                 }
             }
         }
+    }
+
+    /// Counts at least `waited` towards the wait. The ticket may say less, because cluster time can pause
+    /// or move backwards.
+    pub(super) fn raise_age(&self, waited: Duration) {
+        self.place.with_entry(|entry| {
+            entry.age = Stopwatch::starting_at(entry.age.elapsed().max(waited));
+        });
     }
 
     /// Returns the time until the wait ends.
@@ -396,8 +409,10 @@ fn insert(
     loaded: &LoadedPolicy,
     charges: &[Charge],
 ) -> Option<Place> {
-    let mut ticket = item.ticket()?;
-    let age = Duration::from_nanos(ticket.age(service.now().time)?.get());
+    let now = service.now().time;
+    // Another node could not tell the age of a ticket from the future.
+    let mut ticket = item.ticket()?.min(service.permit_queue().issue_ticket(now));
+    let age = Duration::from_nanos(ticket.age(now)?.get());
     let api = item.handle(loaded)?.api_number();
     let slot = Waiter { api, keys: charges.iter().map(|charge| charge.key).collect() };
     if !service.try_acquire_parking_slot(&loaded.policy, &slot) {

@@ -6,6 +6,7 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::permit::PermitId;
+use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::UtcTime;
 use tollkeeper_platform::clock::Clock;
 use tollkeeper_platform::metrics::cells::{OutcomeLabel, Protocol};
@@ -13,7 +14,7 @@ use tollkeeper_policy::{Policy, Request, Source};
 
 use crate::check::deferred_writes::run_flusher;
 use crate::tests::{Log, reload};
-use crate::{Intent, RawIdempotencyKey, RequestBatch, SharedDecider};
+use crate::{Attempt, CheckError, Intent, RawIdempotencyKey, RequestBatch, SharedDecider};
 
 use super::*;
 
@@ -406,6 +407,70 @@ async fn a_late_attempt_ends_before_the_caller_times_out() {
     node.release(permit).await;
     node.log.as_ref().unwrap().pause();
     waiter.await.unwrap().unwrap();
+}
+
+/// Regression test: the first attempt did not count towards the wait while cluster time was paused.
+#[tokio::test(start_paused = true)]
+async fn a_slow_first_attempt_counts_towards_the_wait() {
+    let node = Node::new(SLOTS, true);
+    let log = node.log.as_ref().unwrap();
+    log.pause();
+    let holder = node.start(Check { cost: 2, ..CHECK }).await;
+    let waiter = node.start(Check { max_wait: Nanos::from_secs(1), ..CHECK }).await;
+    sleep(Duration::from_millis(600)).await;
+    log.resume();
+
+    assert!(holder.await.unwrap().is_some());
+    sleep(Duration::from_millis(350)).await;
+    assert!(!waiter.is_finished());
+    assert_eq!(timeout(Duration::from_millis(100), waiter).await.unwrap().unwrap(), None);
+}
+
+/// Regression test: such tickets had no age at other nodes, so their checks waited beyond the `delay`.
+#[test]
+fn tickets_follow_cluster_time_backwards() {
+    let node = Node::new(SLOTS, false);
+    let issue = |nanos| node.service.permit_queue().issue_ticket(Timestamp::from_nanos(nanos)).0;
+    let (early, late) = (1_000_000_000, 3_000_000_000);
+    let tickets = [late, late, late - 5, early, early].map(issue);
+    assert_eq!(tickets, [late, late + 1, late + 2, early, early + 1]);
+}
+
+/// Regression test: the node took the error for the caller's last response. It later released the
+/// permit of the allowed request, and refunded its units.
+#[tokio::test(start_paused = true)]
+async fn a_last_attempt_that_is_resent_after_a_stale_handle_stays_charged() {
+    let limits = format!("{SLOTS}\nrate = {{ per = ['team'], calendar = '99/month' }}");
+    let node = Node::new(&limits, true);
+    let log = node.log.as_ref().unwrap();
+    tokio::spawn(run_flusher(Arc::downgrade(&node.service)));
+    let mut batch = RequestBatch::new(&node.decider);
+    batch.open_session(1);
+    batch.decide().await;
+    let ItemOutcome::SessionOpened(session) = batch.item(0).outcome() else { panic!() };
+    let send = || {
+        let id = RequestId::Numbered { session, sequence: 1 };
+        let mut batch = node.batch(CHECK, Intent::ChargeOnce(id));
+        batch.item_mut(0).set_attempt(Attempt::Last);
+        tokio::spawn(async move {
+            batch.decide().await;
+            matches!(batch.item(0).outcome(), ItemOutcome::Failed(CheckError::StaleHandle(_)))
+        })
+    };
+
+    log.pause();
+    let is_stale = send();
+    sleep(Duration::from_millis(1)).await;
+    reload(
+        &node.service,
+        &policy_text(&format!("{limits}\nverb = {{ per = ['method'], bucket = '9/s' }}")),
+    );
+    log.resume();
+    assert!(is_stale.await.unwrap());
+    assert!(!send().await.unwrap());
+
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!([node.used("slots").await, node.used("rate").await], [1, 1]);
 }
 
 #[tokio::test(start_paused = true)]
