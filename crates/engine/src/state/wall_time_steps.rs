@@ -83,7 +83,7 @@ impl WallTimeSteps {
     }
 
     /// Returns how far wall time has stepped between `charged_at` and `now`.
-    pub(super) fn since(&self, charged_at: Timestamp, now: Now) -> Nanos {
+    pub fn since(&self, charged_at: Timestamp, now: Now) -> Nanos {
         let later = self.steps.iter().filter(|step| step.at > charged_at).map(|step| step.size);
         later.chain(self.gain(now)).fold(Nanos::ZERO, sum)
     }

@@ -409,10 +409,15 @@ fn insert(
     loaded: &LoadedPolicy,
     charges: &[Charge],
 ) -> Option<Place> {
-    let now = service.now().time;
+    let now = service.now();
     // Another node could not tell the age of a ticket from the future.
-    let mut ticket = item.ticket()?.min(service.permit_queue().issue_ticket(now));
-    let age = Duration::from_nanos(ticket.age(now)?.get());
+    let mut ticket = item.ticket()?.min(service.permit_queue().issue_ticket(now.time));
+    let mut age = Duration::from_nanos(ticket.age(now.time)?.get());
+    if item.has_waited() {
+        // Cluster time omits an outage that the check has waited through, and wall time steps over it.
+        let stepped = service.state.wall_time_steps().since(Timestamp::from_nanos(ticket.0), now);
+        age = age.saturating_add(Duration::from_nanos(stepped.get()));
+    }
     let api = item.handle(loaded)?.api_number();
     let slot = Waiter { api, keys: charges.iter().map(|charge| charge.key).collect() };
     if !service.try_acquire_parking_slot(&loaded.policy, &slot) {

@@ -7,13 +7,13 @@ use tokio::time::sleep;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::session::RequestId;
-use tollkeeper_engine::time::UtcTime;
+use tollkeeper_engine::time::{Now, UtcTime};
 use tollkeeper_platform::clock::Clock;
 use tollkeeper_platform::metrics::cells::{OutcomeLabel, Protocol};
 use tollkeeper_policy::{Policy, Request, Source};
 
 use crate::check::deferred_writes::run_flusher;
-use crate::tests::{Log, reload};
+use crate::tests::{Log, moment, reload};
 use crate::{Attempt, CheckError, Intent, RawIdempotencyKey, RequestBatch, SharedDecider};
 
 use super::*;
@@ -424,6 +424,31 @@ async fn a_slow_first_attempt_counts_towards_the_wait() {
     sleep(Duration::from_millis(350)).await;
     assert!(!waiter.is_finished());
     assert_eq!(timeout(Duration::from_millis(100), waiter).await.unwrap().unwrap(), None);
+}
+
+/// Regression test: a check that came from another node waited longer by the length of the outage.
+#[tokio::test(start_paused = true)]
+async fn an_outage_counts_towards_the_wait_of_a_resumed_check() {
+    let node = Node::new(SLOTS, true);
+    let (log, arrived) = (node.log.as_ref().unwrap(), moment());
+    log.set_entry_time(arrived);
+    node.acquire(Check { cost: 2, ..CHECK }).await;
+    node.service.state.observe_time(arrived);
+
+    // The new leader's cluster time is 1 s later, and its wall time 7 s.
+    let wall = arrived.after(Nanos::from_secs(7)).utc;
+    let elected = Now::new(arrived.time.after(Nanos::from_secs(1)), wall);
+    log.set_entry_time(elected);
+    node.service.clock.sync_to_entry(elected);
+    node.service.state.observe_time(elected);
+
+    let mut batch = node.batch(CHECK, Intent::Charge);
+    batch.set_wait_stage(0, WaitStage::Queued, Ticket(arrived.time.as_nanos()));
+    batch.decide().await;
+    let waiter =
+        PermitWaiter::enqueue(&node.service, None, batch.item(0), batch.loaded(), CHECK.max_wait);
+    let left = waiter.unwrap().time_left();
+    assert!(Duration::ZERO < left && left <= Duration::from_secs(3), "{left:?}");
 }
 
 /// Regression test: such tickets had no age at other nodes, so their checks waited beyond the `delay`.
