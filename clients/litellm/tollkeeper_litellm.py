@@ -10,6 +10,7 @@ import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs
@@ -29,11 +30,14 @@ from tollkeeper.litellm.usage import PARTS, Data, Usage, cached_tokens, costs, m
 API = os.environ.get("TOLLKEEPER_API", "litellm")
 LEASE = float(os.environ.get("TOLLKEEPER_LEASE", 1800))
 SENDS_PARTS = os.environ.get("TOLLKEEPER_TOKEN_PARTS") == "1"
+TESTED_LITELLM = "1.108"
 
 
 class Limiter(CustomLogger):
     def __init__(self) -> None:
         super().__init__()
+        if not (found := version("litellm")).startswith(f"{TESTED_LITELLM}."):
+            log.warning("the adapter is tested with LiteLLM %s, and may bill wrongly with %s", TESTED_LITELLM, found)
         tls, token_file = os.environ.get("TOLLKEEPER_TLS"), os.environ.get("TOLLKEEPER_TOKEN_FILE")
         self._client = tollkeeper.AsyncClient(
             os.environ.get("TOLLKEEPER_SERVER", "127.0.0.1:7440"),
