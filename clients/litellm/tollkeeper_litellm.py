@@ -19,6 +19,7 @@ import tollkeeper
 from litellm.integrations.custom_logger import CustomLogger
 from litellm.proxy import common_request_processing, proxy_server
 from litellm.proxy._types import ProxyException, UserAPIKeyAuth
+from litellm.router_utils import cooldown_handlers
 from tollkeeper.litellm import auth, catalog, estimates, fields, gate
 from tollkeeper.litellm.call import Bill, Call, end, log
 from tollkeeper.litellm.estimates import DEFAULT_MAX_TOKENS, LENGTH_FIELDS, PROMPT_FIELDS, count, prompt_tokens
@@ -30,14 +31,15 @@ from tollkeeper.litellm.usage import PARTS, Data, Usage, cached_tokens, costs, m
 API = os.environ.get("TOLLKEEPER_API", "litellm")
 LEASE = float(os.environ.get("TOLLKEEPER_LEASE", 1800))
 SENDS_PARTS = os.environ.get("TOLLKEEPER_TOKEN_PARTS") == "1"
-TESTED_LITELLM = "1.108"
+TESTED_LITELLM = ("1.108", "1.116")
 
 
 class Limiter(CustomLogger):
     def __init__(self) -> None:
         super().__init__()
-        if not (found := version("litellm")).startswith(f"{TESTED_LITELLM}."):
-            log.warning("the adapter is tested with LiteLLM %s, and may bill wrongly with %s", TESTED_LITELLM, found)
+        if (found := version("litellm")).rpartition(".")[0] not in TESTED_LITELLM:
+            tested = " and ".join(TESTED_LITELLM)
+            log.warning("the adapter is tested with LiteLLM %s, and may bill wrongly with %s", tested, found)
         tls, token_file = os.environ.get("TOLLKEEPER_TLS"), os.environ.get("TOLLKEEPER_TOKEN_FILE")
         self._client = tollkeeper.AsyncClient(
             os.environ.get("TOLLKEEPER_SERVER", "127.0.0.1:7440"),
@@ -145,7 +147,7 @@ class Limiter(CustomLogger):
         exchange = gate.exchanges.get()
         if exchange and exchange.bill and exchange.bill.obstacles and catalog.is_unmetered(exchange.kind):
             with as_proxy_errors():
-                await self._check(exchange.bill.attributes, exchange.kind, estimates.public_name(model))
+                await self._check(exchange.bill.attributes, exchange.kind, model)
 
     async def _count_detached(
         self, exchange: gate.Exchange | None, key: UserAPIKeyAuth, model: str, call_type: str
@@ -173,17 +175,6 @@ class Limiter(CustomLogger):
             meters = Meters(self._client, API, LEASE, SENDS_PARTS)
             await meters.check(attributes | {"model": model}, [fields.route_obstacle(kind, model, "")])
 
-    async def async_filter_deployments(
-        self, model: str, healthy_deployments: Any, messages: Any, request_kwargs: Data | None = None, **_: object
-    ) -> Any:
-        """A fallback has its own limits and weights. A denial at this point cools no deployment down."""
-        data = request_kwargs or {}
-        if data.get("fallback_depth") and (bill := bill_of(data)):
-            await fall_back(bill, model, data | {"messages": messages or data.get("messages")})
-        elif data.get("fallback_depth"):
-            await self._check_route_fallback(model)
-        return healthy_deployments
-
     async def async_pre_call_deployment_hook(self, kwargs: Data, call_type: object) -> Data:
         if kwargs.get("_agentic_loop_depth"):
             bill = getattr(gate.exchanges.get(), "bill", None)
@@ -195,18 +186,17 @@ class Limiter(CustomLogger):
                 else:
                     await self._check(attributes_of(None, UserAPIKeyAuth()), "loops", model_of(kwargs))
 
-        # A fallback to a single deployment passes no filter.
-        model = member(kwargs.get("litellm_metadata") or kwargs.get("metadata"), "model_group")
-        is_unfiltered = kwargs.get("fallback_depth") and model and estimates.public_name(str(model)) != model
+        # A fallback has its own limits and weights.
+        fallback = fallback_of(kwargs)
         if bill := bill_of(kwargs):
-            if is_unfiltered:
-                await fall_back(bill, str(model), kwargs)
+            if fallback:
+                await fall_back(bill, fallback, kwargs)
             bill.begin_attempt(kwargs, call_type)
             return kwargs
 
         warn_if_lost(kwargs)
-        if is_unfiltered:
-            await self._check_route_fallback(str(model))
+        if fallback:
+            await self._check_route_fallback(fallback)
 
         # Some routes for administrators call a model without `async_pre_call_hook`, and so may unknown routes.
         exchange = gate.exchanges.get()
@@ -273,6 +263,15 @@ def model_of(data: Data) -> str:
     return estimates.public_name(str(data.get("model") or ""))
 
 
+def fallback_of(attempt: Data) -> str:
+    """The public name of the attempt's model if the attempt is a fallback, and otherwise an empty string."""
+    # The router writes to one of these fields, and removes `attempted_fallbacks` from the other, which is the caller's.
+    for metadata in (attempt.get("litellm_metadata"), attempt.get("metadata")):
+        if attempt.get("fallback_depth") and member(metadata, "attempted_fallbacks"):
+            return estimates.public_name(str(member(metadata, "model_group") or ""))
+    return ""
+
+
 def bill_of(data: Data) -> Bill | None:
     """The bill of this request, if it is metered. Calls that a guardrail makes within it have other ids."""
     exchange = gate.exchanges.get()
@@ -307,11 +306,14 @@ def prepare(data: Data, call_type: str, team: str | None) -> None:
         # LiteLLM asks for the usage when it translates these APIs, unless the caller's options replace its own.
         if "include_usage" in options or not options or call_type != "aresponses":
             data.pop("stream_options", None)
-    elif common_request_processing.model_deployments_support_stream_options(
+        return
+
+    # If some of the model's deployments lack the option, `Bill.begin_attempt` sets the option for the others.
+    data["_litellm_strip_stream_usage"] = True
+    if common_request_processing.model_deployments_support_stream_options(
         data.get("model"), proxy_server.llm_router, team
     ):
         data["stream_options"] = options | {"include_usage": True}
-        data["_litellm_strip_stream_usage"] = True
 
 
 async def reserve(bill: Bill, model: str, data: Data) -> None:
@@ -341,10 +343,9 @@ async def largest_that_fits(bill: Bill, model: str, candidates: dict[int, Usage]
 
 
 async def fall_back(bill: Bill, model: str, data: Data) -> None:
-    model = estimates.public_name(model)
     if not bill.call or model != bill.attributes.get("model"):
         with as_proxy_errors():
-            await reserve(bill, model, data)
+            await reserve(bill, model, data | {"model": model})
 
 
 @contextmanager
@@ -381,6 +382,8 @@ def refusal(message: str, kind: str, status: int, headers: dict[str, str] | None
     """Some routes read `status_code` instead of `code`, and drop the headers."""
     error = ProxyException(message, kind, None, status, headers)
     error.status_code = status
+    # Without this mark, one caller's denied fallback would put the deployment into cooldown for all callers.
+    cooldown_handlers.mark_advisor_orchestration_failure(error)
     if exchange := gate.exchanges.get():
         exchange.denial_headers = headers or {}
     return error

@@ -23,6 +23,11 @@ class Hooks(CustomLogger):
         if "lose it late" in str(request_data.get("messages")):
             gate.exchanges.set(None)
 
+    async def async_logging_hook(self, kwargs, result, call_type):
+        if "lose it" in str(kwargs.get("messages")):
+            gate.exchanges.set(None)
+        return kwargs, result
+
     async def async_should_run_agentic_loop(self, messages, **_):
         return "go round" in str(messages), {"tool_calls": []}
 

@@ -7,6 +7,7 @@ A thinking one reasons for THINKING tokens before it answers, and a caching one 
 A held one answers only after `may_break` is set.
 """
 
+import base64
 import json
 import os
 import threading
@@ -33,12 +34,12 @@ FIELDS = {
     "completions": ("model prompt", "max_tokens stream stream_options"),
     "responses": ("model input", "max_output_tokens stream background include store metadata reasoning"),
     "compact": ("model input", ""),
-    "messages": ("model messages max_tokens", "stream thinking output_config"),
+    "messages": ("model messages max_tokens", "stream thinking output_config metadata"),
     "enerateContent": ("contents", "model generationConfig tools toolConfig systemInstruction"),
     "embeddings": ("model input", "encoding_format"),
     "generations": ("model prompt", "n"),
     "edits": ("model prompt", "image image[] n"),
-    "speech": ("model input voice", ""),
+    "speech": ("model input voice", "stream_format"),
     "transcriptions": ("model file", "response_format"),
     "rerank": ("model query documents", "return_documents"),
     "moderations": ("input", "model"),
@@ -166,6 +167,14 @@ def other(api, body):
     return {"id": "m", "model": "omni-moderation-latest", "results": []}, {}
 
 
+def speech_events(sound):
+    usage = {"input_tokens": INPUT, "output_tokens": OUTPUT, "total_tokens": INPUT + OUTPUT}
+    return [
+        {"type": "speech.audio.delta", "audio": base64.b64encode(sound).decode()},
+        {"type": "speech.audio.done", "usage": usage},
+    ]
+
+
 def mcp(body):
     """Responds as an MCP server with one tool."""
     results = {
@@ -217,7 +226,7 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         if self.path == "/mcp":
             return self.answer(b"", 405)
-        if "assistants" in self.path:
+        if "batches" in self.path:
             return self.answer({"object": "list", "data": []})
         self.answer(responses({"model": "gpt-4o"})[0])
 
@@ -245,7 +254,7 @@ class Handler(BaseHTTPRequestHandler):
         if api not in WRITERS:
             whole, served = other(api, body)
             self.server.served.append(served)
-            return self.answer(whole)
+            return self.stream(speech_events(whole), mood) if body.get("stream_format") == "sse" else self.answer(whole)
 
         whole, events = chat(body, "content_filter") if mood == "filtered" else WRITERS[api](body)
         served = {"input": INPUT, "cached": CACHED, "output": OUTPUT}

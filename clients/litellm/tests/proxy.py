@@ -74,12 +74,18 @@ def models(url):
     for name, real in writers.items():
         yield model(name, real)
         yield model(f"{name}-short", real, max_tokens=256)
+        for number in (1, 2):
+            yield model(f"{name}-pair", real) | {"model_info": {"id": f"id-{name}-{number}"}}
         for mood in MOODS:
             yield model(f"{name}-{mood}", real, mood)
     yield model("reasoner", "openai/gpt-5", "thinking")
     for mood in ("held", "stuck", "down"):
         yield model(f"reasoner-{mood}", "openai/gpt-5", mood)
     yield model("falls-back", "openai/gpt-4o", "down")
+    yield model("mixed", "anthropic/claude-sonnet-4-5", "down", order=1) | {"model_info": {"id": "id-mixed-1"}}
+    yield model("mixed", "openai/gpt-4o", order=2)
+    for number in (1, 2):
+        yield model("down-twice", "openai/gpt-4o", "down") | {"model_info": {"id": f"id-down-{number}"}}
     yield model("mute", "openai/gpt-4o", "mute")
     yield model("impatient", "openai/gpt-4o", "stuck", timeout=0.5)
     yield model("endless", "openai/gpt-4o", max_tokens=-1)
@@ -87,6 +93,7 @@ def models(url):
     yield model("wild/*", "openai/*")
     yield model("instruct", "text-completion-openai/gpt-3.5-turbo-instruct")
     yield model("embed", "openai/text-embedding-3-small")
+    yield model("embed-down", "openai/text-embedding-3-small", "down")
     yield model("transcribe", "openai/gpt-4o-transcribe")
     yield model("moderate", "openai/omni-moderation-latest")
     yield model("draw", "openai/dall-e-2", prices={"input_cost_per_image": PRICES["pictures"] / 1e6})
@@ -101,7 +108,7 @@ def models(url):
 
 
 class Proxy:
-    def __init__(self, stack, **variables):
+    def __init__(self, stack, router_settings=(), **variables):
         self.stack = stack
         self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         self.provider = stack.enter_context(Provider())
@@ -122,12 +129,9 @@ class Proxy:
                 "disable_cooldowns": True,
                 "fallbacks": [{"falls-back": ["claude"]}],
                 "content_policy_fallbacks": [{"gpt-filtered": ["claude"]}],
+                **dict(router_settings),
             },
             "mcp_servers": {"tools": {"url": f"{self.provider.url}/mcp", "transport": "http", "allow_all_keys": True}},
-            "assistant_settings": {
-                "custom_llm_provider": "openai",
-                "litellm_params": {"api_base": f"{self.provider.url}/well", "api_key": "none"},
-            },
             "general_settings": {"custom_auth": "keys.find", "master_key": "sk-" + os.urandom(16).hex()},
             "litellm_settings": {
                 "callbacks": ["hooks.hooks", "tollkeeper_litellm.limiter", "websearch_interception"],

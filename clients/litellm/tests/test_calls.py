@@ -14,8 +14,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from importlib import import_module
 
 import httpx
-from provider import LENGTHS, totals
-from proxy import CLIENTS, OFFLINE, Proxy, until
+from provider import INPUT, LENGTHS, OUTPUT, totals
+from proxy import CLIENTS, OFFLINE, POLICY, Proxy, until
 from websockets.sync.client import connect
 
 sys.path.insert(0, str(CLIENTS / "python"))
@@ -107,7 +107,6 @@ METERED = {
         "files": {"image": ("a.png", b"\x89PNG\r\n\x1a\n")},
     },
     "speech": post("/v1/audio/speech", model="speak", input="hello there", voice="alloy"),
-    "speech at an own price": post("/v1/audio/speech", model="priced-voice", input="hello", voice="alloy"),
     "transcript by seconds": transcription("whisper"),
     "plain transcript by seconds": transcription("whisper", response_format="text"),
     "transcript by tokens": transcription("transcribe"),
@@ -116,13 +115,13 @@ METERED = {
     "filtered answer and its fallback": chat("gpt-filtered"),
 }
 PASS_THROUGH = message("claude-sonnet-4-5") | {"url": "/anthropic/v1/messages"}
-LIST_ASSISTANTS = {"method": "GET", "url": "/v1/assistants"}
+LIST_BATCHES = {"method": "GET", "url": "/v1/batches"}
 REFUSED = [
     ("pass_through", PASS_THROUGH),
     ("pass_through", chat() | {"url": "/openai_passthrough/v1/chat/completions"}),
     ("pass_through", post("/gemini/v1beta/models/gemini-2.5-flash:generateContent")),
     ("queue", chat(priority=0) | {"url": "/queue/chat/completions"}),
-    ("assistants", post("/v1/threads/t/runs", assistant_id="a")),
+    ("vector_stores", post("/v1/vector_stores", name="a")),
     ("batches", post("/v1/batches", input_file_id="f")),
     ("videos", post("/v1/videos", model="gpt", prompt="a gate")),
     ("realtime", post("/v1/realtime/client_secrets", model="gpt")),
@@ -143,7 +142,7 @@ REFUSED = [
     ("loops", message(tools=[{"type": "web_search_20250305", "name": "web_search"}])),
     ("loops", chat(tools=[{"type": "function", "function": {"name": "litellm_web_search"}}])),
     ("loops", response(tools=[{"type": "web_search"}])),
-    ("custom_llm_provider", chat(custom_llm_provider="hosted_vllm")),
+    ("custom_llm_provider", chat(custom_llm_provider="openai")),
     ("additional_drop_params", chat(stream=True, additional_drop_params=["stream_options"])),
     ("fallback_options", chat("gpt-down", fallbacks=[{"model": "gpt", "litellm_call_id": "other"}])),
 ]
@@ -154,13 +153,14 @@ class Calls(unittest.TestCase):
     unmetered = ""
     timeout = 60
     variables = ()
+    router_settings = ()
 
     @classmethod
     def setUpClass(cls):
         stack = ExitStack()
         cls.addClassCleanup(stack.close)
         variables = {"TOLLKEEPER_UNMETERED": cls.unmetered, "TOLLKEEPER_TIMEOUT": str(cls.timeout)}
-        cls.proxy = Proxy(stack, TOLLKEEPER_API=cls.api, **variables, **dict(cls.variables))
+        cls.proxy = Proxy(stack, cls.router_settings, TOLLKEEPER_API=cls.api, **variables, **dict(cls.variables))
         cls.provider = cls.proxy.provider
         cls.client = stack.enter_context(import_module("tollkeeper").Client(cls.proxy.server, timeout=60))
         cls.kinds = 0
@@ -224,6 +224,20 @@ class ByDefault(Calls):
                 self.send(request)
                 self.assert_charged_as_served()
 
+    def test_speech_at_an_own_price_costs_its_characters_and_any_reported_tokens(self):
+        with self.kind("speech"):
+            self.send(post("/v1/audio/speech", model="priced-voice", input="hello", voice="alloy"))
+            reports_tokens = "stream_format" in self.provider.bodies[0]
+            tokens = {"input": INPUT, "output": OUTPUT, "tokens": INPUT + OUTPUT} if reports_tokens else {}
+            self.assertEqual(self.charged(), {**self.provider.totals(), **tokens, "requests": 1})
+
+    def test_a_stream_reports_its_usage_whichever_deployment_serves_it(self):
+        for api in (chat, completion):
+            for request in (api("mixed", stream=True), api("claude-down", stream=True, fallbacks=["gpt"])):
+                with self.kind(request):
+                    self.assertNotRegex(self.send(request).text, r'"choices": ?\[\]|"usage"')
+                    self.assert_charged_as_served()
+
     def test_a_caller_cannot_hide_the_usage(self):
         hiding = [{"no-log": True}, {"no-log": True, "stream": True}]
         hiding.append({"stream": True, "stream_options": {"include_usage": False}})
@@ -285,6 +299,25 @@ class ByDefault(Calls):
                 self.send(request)
                 self.assert_charged_as_served(model="claude")
 
+    def test_a_fallback_is_charged_under_the_name_that_leads_to_it(self):
+        for api in APIS:
+            for name in ("gemini", "large", "wild/gpt-4o"):
+                for stream in (False, True):
+                    with self.kind(api, name, stream):
+                        self.send(api("claude-down", stream=stream, fallbacks=["gpt-down", name]))
+                        self.assertEqual(self.charged(model=name)["tokens"], self.provider.totals()["tokens"])
+                        self.assertEqual(self.charged(), self.charged(model=name))
+        with self.kind("embedding"):
+            self.send(post("/v1/embeddings", model="embed-down", input=["hello"], fallbacks=["embed"]))
+            self.assert_charged_as_served(model="embed")
+
+    def test_metadata_cannot_rename_a_fallback(self):
+        for api in (chat, response, message):
+            for field in ("metadata", "litellm_metadata"):
+                with self.kind(api, field):
+                    self.send(api("falls-back", **{field: {"model_group": "gpt", "attempted_fallbacks": "1"}}))
+                    self.assert_charged_as_served(model="claude")
+
     def test_each_timeout_of_the_caller_costs_the_estimate(self):
         with self.kind("timeout"):
             self.send(chat("gpt-stuck", timeout=0.5, num_retries=1, max_tokens=100), 408)
@@ -319,11 +352,12 @@ class ByDefault(Calls):
                     self.assert_warned("costs its estimate")
 
     def test_it_warns_of_a_lost_context_and_charges_the_estimate(self):
-        with self.kind("lost"):
-            for when in ("early", "late"):
+        # After a late loss, LiteLLM 1.116 still has the response's usage.
+        for when, outputs in (("early", [100]), ("late", [100, OUTPUT])):
+            with self.kind(when):
                 self.send(chat(messages=showing(type="text", text=f"lose it {when}"), max_tokens=100))
-            self.assertEqual(self.charged()["output"], 200)
-            self.assert_warned("lost its context")
+                self.assertIn(self.charged()["output"], outputs)
+                self.assert_warned("lost its context")
 
     def test_it_warns_of_a_loop_and_stops_it(self):
         for api in (chat, message):
@@ -415,9 +449,33 @@ class ByDefault(Calls):
                 self.assertIn("`realtime`", self.send(handshake(path), 403).text)
 
     def test_reading_a_stored_object_costs_one_request(self):
-        with self.kind("assistants"):
-            self.send(LIST_ASSISTANTS)
+        with self.kind("batches"):
+            self.send(LIST_BATCHES)
             self.assertEqual(self.charged(), {"requests": 1})
+
+
+class WithCooldowns(Calls):
+    """If a model has several deployments, one failure takes a deployment out of service until the tests end."""
+
+    router_settings = (("disable_cooldowns", False), ("allowed_fails", 0), ("cooldown_time", 600))
+
+    def test_a_denied_fallback_stays_available_to_other_callers(self):
+        with self.kind("cooldowns are on"):
+            until(lambda: self.proxy.http.request(**chat("down-twice")).status_code in (429, 503))
+
+        limit = 'blocked = { on = { model = "*-pair", team = "%s" }, meter = "tokens", cap = 1 }\n'
+        for api in (chat, response, message):
+            for name in ("gpt-pair", "claude-pair"):
+                # LiteLLM treats a request's first failed attempt differently from later ones.
+                requests = [api(first, fallbacks=[name]) for first in ("gemini-down", "down-twice")]
+                with self.kind("denied", api, name):
+                    self.proxy.apply(POLICY.replace("budget =", limit % self.team + "budget =", 1))
+                    for request in requests * 2:
+                        self.assertFalse(self.proxy.http.request(**request).is_success)
+                    self.assertEqual((self.provider.served, self.charged()), ([], {}))
+                with self.kind("other caller", api, name):
+                    self.send(api(name))
+                    self.assert_charged_as_served(model=name)
 
 
 class WithExceptions(Calls):
@@ -488,7 +546,7 @@ limit.requests = { per = ["team"], calendar = "2/month", keep = "90day" }
         message("claude-sonnet-4-5", stream=True) | {"url": "/anthropic/v1/messages"},
         content() | {"url": "/gemini/v1beta/models/gemini-2.5-flash:generateContent?key=sk-TEAM"},
         chat(priority=0) | {"url": "/queue/chat/completions"},
-        LIST_ASSISTANTS,
+        LIST_BATCHES,
         post("/custom/private"),
         chat("gpt,claude"),
         response(background=True),
@@ -561,7 +619,7 @@ limit.requests = { per = ["team"], calendar = "2/month", keep = "90day" }
 
     def test_a_token_limit_on_one_model_refuses_only_calls_that_may_use_it(self):
         self.apply(self.tokens % 'on = { model = "claude" }')
-        for request in (response(background=True), chat("gpt,gemini"), self.served[2], LIST_ASSISTANTS):
+        for request in (response(background=True), chat("gpt,gemini"), self.served[2], LIST_BATCHES):
             with self.kind("passes", request["url"]):
                 self.assert_limited(request)
 

@@ -132,6 +132,8 @@ class Bill:
             self._default_length = estimates.bound(
                 params, self._deployment, self.call_type, self.estimate.prompt, self.reasoning_tokens
             )
+            if self.call_type in ("acompletion", "atext_completion") and params.get("stream"):
+                _request_stream_usage(params)
         elif usage.member(call_type, "value") == "acompletion" and params.get("stream_options"):
             params["stream_options"] = params["stream_options"] | {"include_usage": True}
 
@@ -304,6 +306,13 @@ class Bill:
         used, self._used = self._used, Usage()
         if call:
             await end(call, self.meters.amounts(used, call.reservation.answer.granted) if call.is_answered else None)
+
+
+def _request_stream_usage(params: Data) -> None:
+    """Make the attempt's stream end with its usage, if the deployment reports usage only on request."""
+    supported = litellm.get_supported_openai_params(params["model"], params.get("custom_llm_provider")) or []
+    if "stream_options" in supported:
+        params["stream_options"] = (params.get("stream_options") or {}) | {"include_usage": True}
 
 
 async def end(call: Call, used: dict[str, int] | None) -> None:

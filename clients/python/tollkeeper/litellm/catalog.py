@@ -18,6 +18,7 @@ OBJECT_APIS = (
     "assistants",
     "batches",
     "containers",
+    "conversations",
     "evals",
     "fine_tuning",
     "interactions",
@@ -71,7 +72,7 @@ CALL_TYPES = _by_name(
         "containers": """create_container delete_container list_containers retrieve_container list_container_files
             upload_container_file retrieve_container_file delete_container_file retrieve_container_file_content
             create_sandbox delete_sandbox run_code code_interpreter_tool""",
-        "decisions": "decisions systemone",
+        "decisions": "decisions extraction systemone",
         "evals": """create_eval list_evals get_eval update_eval delete_eval cancel_eval create_run list_runs get_run
             cancel_run delete_run""",
         "fine_tuning": "create_fine_tuning_job cancel_fine_tuning_job list_fine_tuning_jobs retrieve_fine_tuning_job",
@@ -80,7 +81,8 @@ CALL_TYPES = _by_name(
         "ocr": "ocr",
         "pass_through": "pass_through_endpoint llm_passthrough_route",
         "realtime": """_arealtime _aresponses_websocket realtime_calls create_realtime_client_secret
-            create_realtime_transcription_session""",
+            create_realtime_transcription_session create_realtime_translation_client_secret
+            realtime_translation_calls""",
         "search": "search",
         "skills": "create_skill list_skills get_skill delete_skill",
         "vector_stores": """ingest query vector_store_create vector_store_search vector_store_retrieve vector_store_list
@@ -111,7 +113,7 @@ FUNCTIONS = _by_name(
             get_model_cost_map_reload_status get_model_cost_map_source reload_anthropic_beta_headers
             schedule_anthropic_beta_headers_reload cancel_anthropic_beta_headers_reload get_adaptive_router_state
             get_anthropic_beta_headers_reload_status get_pass_through_endpoints create_pass_through_endpoints
-            update_pass_through_endpoints delete_pass_through_endpoints""",
+            update_pass_through_endpoints delete_pass_through_endpoints login_resume""",
         "assistants": """get_assistants create_assistant delete_assistant create_threads get_thread add_messages
             get_messages run_thread""",
         "interactions": "create_interaction get_interaction delete_interaction cancel_interaction",
@@ -131,15 +133,18 @@ MODULES = _by_name(
             memory moyai_endpoints openai_files_endpoints plugin_routes policy_engine prompts public_endpoints
             search_endpoints.search_tool_management spend_tracking telemetry tracing_endpoints ui_crud_endpoints
             vector_store_endpoints.management_endpoints vertex_ai_endpoints.langfuse_endpoints
-            _experimental.mcp_server.discoverable_endpoints _experimental.mcp_server.byok_oauth_endpoints""",
+            _experimental.mcp_server.discoverable_endpoints _experimental.mcp_server.byok_oauth_endpoints
+            mcp_server.discoverable_endpoints mcp_server.byok_oauth_endpoints alerting_endpoints artifacts
+            chat_endpoints litellm.integrations.lens scalar_reference swagger_reference""",
         HEALTH: "health_endpoints",
         "agents": "agent_endpoints google_endpoints.agents_endpoints",
         "batches": "batches_endpoints",
         "containers": "container_endpoints",
+        "conversations": "litellm.chat",
         "decisions": "decisions_endpoints",
         "evals": "openai_evals_endpoints",
         "fine_tuning": "fine_tuning_endpoints",
-        "mcp": "_experimental.mcp_server",
+        "mcp": "mcp_server _experimental.mcp_server",
         "ocr": "ocr_endpoints",
         "pass_through": "pass_through_endpoints",
         "realtime": "realtime_endpoints",
@@ -151,7 +156,7 @@ MODULES = _by_name(
 )
 
 # Mounted applications, by the last segment of the mount path.
-MOUNTS = _by_name({FREE: "_next ui swagger metrics", "mcp": "mcp"})
+MOUNTS = _by_name({FREE: "_next ui scalar swagger metrics", "mcp": "mcp"})
 
 
 def kind_of_call(call_type: str) -> str:

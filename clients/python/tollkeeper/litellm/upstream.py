@@ -4,8 +4,10 @@ No LiteLLM hook reveals whether an error occurred after a 200 status, or whether
 provider.
 """
 
+import importlib
 import re
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -62,6 +64,15 @@ def watch(begin_reply: Callable[[], Reply | None]) -> None:
         return response
 
     httpx.AsyncClient.send = watched_send  # type: ignore[method-assign, assignment, unused-ignore]
+    _disable_native_transport()
+
+
+def _disable_native_transport() -> None:
+    """Make LiteLLM send Anthropic messages with `httpx`, because its HTTP client in Rust cannot be observed."""
+    # Earlier versions of LiteLLM always use `httpx`.
+    with suppress(ModuleNotFoundError):
+        transport: Any = importlib.import_module("litellm.rust_bridge.host.http_transport")
+        transport.sends_through_python = lambda *_, **__: True
 
 
 def _read_along(response: Any, reply: Reply) -> None:
