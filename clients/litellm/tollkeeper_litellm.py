@@ -344,6 +344,8 @@ async def largest_that_fits(bill: Bill, model: str, candidates: dict[int, Usage]
 
 async def fall_back(bill: Bill, model: str, data: Data) -> None:
     if not bill.call or model != bill.attributes.get("model"):
+        exchange = gate.exchanges.get()
+        await bill.supersede(exchange.transcript.text() if exchange else "")
         with as_proxy_errors():
             await reserve(bill, model, data | {"model": model})
 

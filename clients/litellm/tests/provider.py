@@ -2,6 +2,7 @@
 
 The first part of a path says how it behaves: well, down, flaky, filtered, slow, stuck, repeating, broken or cut.
 A broken stream loses its connection, and a cut one ends too early without an error.
+An overloaded stream sends an error before any text, and an interrupted one after some text.
 A mute one lacks its usage, and a garbled answer is no JSON.
 A thinking one reasons for THINKING tokens before it answers, and a caching one writes half of its input to its cache.
 A held one answers only after `may_break` is set.
@@ -175,6 +176,13 @@ def speech_events(sound):
     ]
 
 
+def stream_error(api):
+    error = {"type": "overloaded_error" if api == "messages" else "server_error", "message": "overloaded"}
+    if api == "responses":
+        return {"type": "error", "sequence_number": 9, "error": error | {"code": "server_error", "param": None}}
+    return {"type": "error", "error": error} if api == "messages" else {"error": error}
+
+
 def mcp(body):
     """Responds as an MCP server with one tool."""
     results = {
@@ -270,6 +278,10 @@ class Handler(BaseHTTPRequestHandler):
         if mood in ("broken", "cut"):
             events = events[:4]
             served["output"] = str(events).count(" word")
+        if mood in ("overloaded", "interrupted"):
+            events = events[:4] if mood == "interrupted" else events[: int("word" not in str(events[0]))]
+            served["output"] = str(events).count(" word")
+            events.append(stream_error(api))
         self.server.served.append(served)
         return self.stream(events, mood) if body.get("stream") or ":stream" in self.path else self.answer(whole)
 

@@ -24,6 +24,7 @@ PORTS = iter(random.sample(range(10_000, 30_000), 100))
 FILES = ("MODEL_COST_MAP", "ANTHROPIC_BETA_HEADERS", "BLOG_POSTS", "POLICY_TEMPLATES", "AUTOROUTER_PRESETS")
 OFFLINE = {f"LITELLM_LOCAL_{name}": "True" for name in FILES} | {"HF_HUB_OFFLINE": "1", "NO_PROXY": "127.0.0.1"}
 MOODS = ("down", "flaky", "filtered", "slow", "stuck", "broken", "cut", "garbled", "thinking", "caching", "held")
+MOODS += ("overloaded", "interrupted")
 
 KEYS = """from litellm.proxy._types import UserAPIKeyAuth
 async def find(request, api_key):

@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from importlib import import_module
 
 import httpx
-from provider import INPUT, LENGTHS, OUTPUT, totals
+from provider import CACHED, INPUT, LENGTHS, OUTPUT, totals
 from proxy import CLIENTS, OFFLINE, POLICY, Proxy, until
 from websockets.sync.client import connect
 
@@ -279,6 +279,17 @@ class ByDefault(Calls):
                 if words >= self.provider.served[0]["output"]:
                     self.provider.may_break.set()
 
+    def test_a_stream_that_fails_before_its_text_costs_at_most_its_prompt(self):
+        for api in (chat, response, message):
+            for model in ("gpt", "claude"):
+                with self.kind(api, model):
+                    self.proxy.http.request(**api(f"{model}-overloaded", stream=True))
+                    charged = self.charged()
+                    # Anthropic's first event reports one output token.
+                    self.assertLessEqual(charged.get("output", 0), 1)
+                    self.assertLessEqual(charged.get("tokens", 0), INPUT + CACHED + 1)
+                    self.assertNotIn("costs its estimate", self.logged())
+
     def test_errors_are_free_and_the_model_that_answers_is_charged(self):
         for api in (chat, response, message):
             for stream in (False, True):
@@ -452,6 +463,56 @@ class ByDefault(Calls):
         with self.kind("batches"):
             self.send(LIST_BATCHES)
             self.assertEqual(self.charged(), {"requests": 1})
+
+
+class WithLimitedFallbacks(Calls):
+    """A request counts once: under the fallback if that responds, and otherwise under the model that did some work."""
+
+    def setUp(self):
+        limits = """once = { on = { model = "claude" }, per = ["team"], calendar = "1/month" }
+never = { on = { model = "gemini" }, meter = "tokens", cap = 1 }
+"""
+        self.proxy.apply(POLICY.replace("budget =", limits + "budget =", 1))
+
+    def test_a_request_limit_holds_after_a_charged_attempt(self):
+        requests = [chat("gpt-filtered"), chat("gpt-stuck", timeout=0.5, max_tokens=100, fallbacks=["claude"])]
+        requests += [api("gpt-garbled", fallbacks=["claude"]) for api in (chat, response, message)]
+        for request in requests:
+            first = request["json"]["model"]
+            with self.kind(request):
+                self.send(request)
+                self.assertEqual((self.charged(model="claude")["requests"], self.charged()["requests"]), (1, 1))
+                tokens = self.charged(model=first)["tokens"]
+
+                self.assertFalse(self.proxy.http.request(**request).is_success)
+                self.assertEqual(self.charged(model="claude")["tokens"], INPUT + CACHED + OUTPUT)
+                self.until_requests(2)
+                charged = self.charged(model=first)
+                self.assertEqual((charged["requests"], charged["tokens"]), (1, 2 * tokens))
+
+    def test_a_broken_stream_costs_its_text_if_no_fallback_responds(self):
+        for api, first in ((response, "gpt-interrupted"), (chat, "gpt-interrupted"), (message, "claude-interrupted")):
+            for fallback in ("gemini", "gpt-down"):
+                with self.kind(api, fallback):
+                    self.assertIn("word", self.send(api(first, stream=True, fallbacks=[fallback])).text)
+                    self.until_requests(1)
+                    self.assertEqual(self.charged(), self.charged(model=first))
+                    self.assertEqual(self.charged()["output"], self.provider.served[0]["output"])
+                    self.assert_warned("counted, not reported")
+
+    def test_a_timeout_costs_its_estimate_if_no_fallback_responds(self):
+        for fallback in ("gemini", "gpt-down"):
+            with self.kind(fallback):
+                request = chat("impatient", max_tokens=100, fallbacks=[fallback])
+                self.assertFalse(self.proxy.http.request(**request).is_success)
+                self.until_requests(1)
+                self.assertEqual(self.charged(), self.charged(model="impatient"))
+                self.assertEqual(self.charged()["output"], 100)
+                self.assert_warned("costs its estimate")
+
+    def until_requests(self, count):
+        """No permit is held between the end of a fallback's reservation and the charge of the first model."""
+        until(lambda: self.charged().get("requests") == count)
 
 
 class WithCooldowns(Calls):

@@ -19,7 +19,7 @@ import litellm
 import tollkeeper
 
 from . import estimates, upstream, usage
-from .meters import Meters
+from .meters import Meters, MisnamedSum, UnknownMeters
 from .probes import Obstacle
 from .streams import Transcript
 from .usage import Data, Usage
@@ -27,6 +27,8 @@ from .usage import Data, Usage
 # Timeouts, in seconds, for LiteLLM's log to arrive after a request ends.
 LOG_WAIT_MAX = 30
 FAILED_LOG_WAIT_MAX = 1
+
+COUNTED = "has ended without the provider's usage, so its cost is counted, not reported"
 
 log = logging.getLogger("tollkeeper")
 
@@ -47,6 +49,16 @@ class Attempt:
     call_type: object
     outer: Attempt | None
     is_booked: bool = False
+
+
+@dataclass
+class Superseded:
+    """A model that did some work before a fallback replaced it. The work is charged only if no fallback responds."""
+
+    model: str
+    # Excludes the usage that is charged in any case, such as that of a filtered response.
+    used: Usage
+    warning: str = ""
 
 
 # The innermost attempt. An attempt that translates between APIs makes a nested attempt, and both report the same
@@ -80,7 +92,7 @@ class Bill:
     _default_length: int = 0
     _used: Usage = field(default_factory=Usage)
     _is_booked: bool = False
-    _requests: int = 1
+    _superseded: Superseded | None = None
     _is_pending: bool = False
     _timed_out: bool = False
     _caller_set_timeout: bool = False
@@ -94,15 +106,32 @@ class Bill:
     async def reserve(self, model: str, estimate: Usage, model_obstacles: Collection[Obstacle] = ()) -> None:
         """Reserve `estimate` for the first model or a fallback, after settling the previous model's actual usage."""
         if self.call:
-            self._requests = 0 if self.call.is_answered else self._requests
-            await self._settle()
+            # The request counts once, and under the model that responds.
+            await self._settle(requests=0)
 
         self.estimate = estimate
         self.attributes["model"] = model
         names = estimates.routed_names(model) if self.obstacles else frozenset()
         obstacles = [replace(obstacle, other_models=obstacle.other_models | names) for obstacle in self.obstacles]
         obstacles += model_obstacles
-        self.call = Call(self.id, await self.meters.reserve(dict(self.attributes), estimate, self._requests, obstacles))
+        self.call = Call(self.id, await self.meters.reserve(dict(self.attributes), estimate, 1, obstacles))
+
+    async def supersede(self, text: str) -> None:
+        """Record what the current model has served before a fallback replaces it. `text` is the stream so far."""
+        if not self.call:
+            return
+
+        model = self.attributes["model"] or ""
+        superseded = Superseded(model, Usage()) if self.call.is_answered else None
+        self._warn_if_stream_is_replaced()
+        if self._is_pending and text:
+            used = await asyncio.to_thread(self._counted, text)
+            superseded = Superseded(model, used, COUNTED)
+        elif self._timed_out and not superseded:
+            superseded = Superseded(model, self.estimate, "has timed out, so it costs its estimate")
+
+        self._superseded = self._superseded or superseded
+        self._is_pending = self._timed_out = False
 
     def owns(self, params: Data) -> bool:
         """Return whether the LiteLLM call with `params` belongs to this request."""
@@ -118,8 +147,7 @@ class Bill:
         """Record the start of an attempt, and cap the output length in `params`."""
         self._attempt_id = params.get("litellm_call_id")
         _attempt.set(Attempt(call_type, _attempt.get()))
-        if self._is_pending and self._reply.is_stream:
-            log.warning("call %r has a stream that another attempt replaces, so that stream may be free", self.id)
+        self._warn_if_stream_is_replaced()
         self._reply = upstream.Reply()
         self._is_pending = True
         self._logging = params.get("litellm_logging_obj")
@@ -208,7 +236,8 @@ class Bill:
 
     async def close(self, transcript: Transcript, status: int | None) -> None:
         """Determine the final usage when the request ends, and settle the reservation."""
-        is_served = status is not None and status < 400
+        # A stream's status may come from a superseded model, so that status says nothing about the fallback.
+        is_served = status is not None and status < 400 and not self._superseded
         if self.expects_usage and is_served and not self._is_booked and not self.failure:
             self._is_pending = True
 
@@ -225,6 +254,22 @@ class Bill:
         if self.call and is_served:
             self.call.is_answered = True
         self.is_closed = True
+        is_answered = self.call and self.call.is_answered
+        await self._settle()
+        if self._superseded and not is_answered:
+            await self._charge_superseded(self._superseded)
+
+    async def _charge_superseded(self, superseded: Superseded) -> None:
+        """Charge the request to a model whose reservation has ended. Reserving nothing also passes a full limit."""
+        try:
+            reservation = await self.meters.reserve(self.attributes | {"model": superseded.model}, Usage(), 0)
+        except (tollkeeper.Error, MisnamedSum, UnknownMeters) as error:
+            log.error("cannot charge call %r to `%s` after its fallbacks failed: %s", self.id, superseded.model, error)
+            return
+
+        if superseded.warning:
+            log.warning("call %r %s", self.id, superseded.warning)
+        self.call, self._used = Call(self.id, reservation, is_answered=True), superseded.used
         await self._settle()
 
     def _estimated(self, reason: str) -> Usage:
@@ -243,7 +288,15 @@ class Bill:
             )
 
     def _warn_of_count(self) -> None:
-        log.warning("call %r has ended without the provider's usage, so its cost is counted, not reported", self.id)
+        log.warning("call %r %s", self.id, COUNTED)
+
+    def _warn_if_stream_is_replaced(self) -> None:
+        if self._is_pending and self._reply.is_stream:
+            log.warning(
+                "call %r has a stream that another attempt replaces, so that stream may be free, "
+                "or charged to the model that responds",
+                self.id,
+            )
 
     async def _await_log(self) -> None:
         """Wait for LiteLLM's background log. A failed call is logged only if its stream completed."""
@@ -253,7 +306,6 @@ class Bill:
     def _unlogged(self, text: str) -> Usage | None:
         """Return the usage of an interrupted attempt, or None if the attempt served nothing."""
         details = getattr(self._logging, "model_call_details", {})
-        partial = usage.of_counts(details.get("combined_usage_object"), details.get("response_cost") or 0)
 
         # A caller can make LiteLLM abort a stream before the usage arrives, with a timeout or with repetitive output.
         error = repr((details.get("exception"), self.failure))
@@ -261,16 +313,26 @@ class Bill:
             log.warning("LiteLLM has dropped the stream of call %r, so it costs its estimate", self.id)
             return self.estimate
 
-        if partial.answer or text:
-            self._warn_of_count()
-            answer = estimates.text_tokens(self.attributes["model"] or "", text)
-            prompt = 0 if partial.prompt else self.estimate.prompt
-            return partial + self._deployment.priced(prompt, max(answer - partial.answer, 0))
-
         may_have_served = isinstance(details.get("exception"), (litellm.Timeout, litellm.APIResponseValidationError))
+        is_broken = self._reply.has_events and not self._reply.has_usage and not may_have_served
+        if text or is_broken or self._partial().answer:
+            self._warn_of_count()
+            return self._counted(text)
+
         if self.failure and not may_have_served and not self._reply.is_accepted:
             return None
         return self._estimated("has ended without usage")
+
+    def _counted(self, text: str) -> Usage:
+        """Return the usage of a broken stream: what the provider has reported, and a count of the rest."""
+        partial = self._partial()
+        answer = estimates.text_tokens(self.attributes["model"] or "", text)
+        prompt = 0 if partial.prompt else self.estimate.prompt
+        return partial + self._deployment.priced(prompt, max(answer - partial.answer, 0))
+
+    def _partial(self) -> Usage:
+        details = getattr(self._logging, "model_call_details", {})
+        return usage.of_counts(details.get("combined_usage_object"), details.get("response_cost") or 0)
 
     def _end_attempt(self, call_type: object) -> bool:
         """End the attempt, and return whether its usage is still unrecorded. Streaming attempts are never ended."""
@@ -301,11 +363,15 @@ class Bill:
             if not used.dollars and not is_cached and "microdollars" in self.call.reservation.answer.granted:
                 self.meters.warn(f"LiteLLM has no price for `{self._deployment.params.get('model')}`, so it costs $0")
 
-    async def _settle(self) -> None:
+    async def _settle(self, requests: int = 1) -> None:
         call, self.call = self.call, None
         used, self._used = self._used, Usage()
-        if call:
-            await end(call, self.meters.amounts(used, call.reservation.answer.granted) if call.is_answered else None)
+        if not call:
+            return
+
+        granted = call.reservation.answer.granted
+        amounts = self.meters.amounts(used, granted) | ({"requests": requests} if "requests" in granted else {})
+        await end(call, amounts if call.is_answered else None)
 
 
 def _request_stream_usage(params: Data) -> None:

@@ -21,6 +21,7 @@ TRUNCATION = re.compile(
     rb'"(?:finish_reason|finishReason|stop_reason|stopReason|done_reason|reason)":\s*'
     rb'"(?:length|max_tokens|MAX_TOKENS|max_output_tokens)"'
 )
+EVENT = re.compile(rb"^data: ?\{", re.MULTILINE)
 MARK_BYTES_MAX = 64
 
 
@@ -30,6 +31,7 @@ class Reply:
 
     is_accepted: bool = False
     is_stream: bool = False
+    has_events: bool = False  # True if the body has server-sent events.
     has_usage: bool = False
     is_truncated: bool = False  # True if the output limit ended the response.
 
@@ -40,6 +42,7 @@ class Reply:
         """Scan the next chunk of the response body for a final output token count, and for the finish reason."""
         text = self._tail + chunk
         self._tail = text[-MARK_BYTES_MAX:]
+        self.has_events = self.has_events or (self.is_stream and bool(EVENT.search(text)))
         self.is_truncated = self.is_truncated or bool(TRUNCATION.search(text))
 
         # Anthropic's first event also has a token count, but only `message_delta` has the final count.
