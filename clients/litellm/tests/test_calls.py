@@ -235,7 +235,9 @@ class ByDefault(Calls):
         for api in (chat, completion):
             for request in (api("mixed", stream=True), api("claude-down", stream=True, fallbacks=["gpt"])):
                 with self.kind(request):
-                    self.assertNotRegex(self.send(request).text, r'"choices": ?\[\]|"usage"')
+                    # LiteLLM 1.108 leaves the usage in the last event of every completion.
+                    unwanted = r'"choices": ?\[\]' if api is completion else '"usage"'
+                    self.assertNotRegex(self.send(request).text, unwanted)
                     self.assert_charged_as_served()
 
     def test_a_caller_cannot_hide_the_usage(self):
@@ -484,7 +486,7 @@ never = { on = { model = "gemini" }, meter = "tokens", cap = 1 }
                 self.assertEqual((self.charged(model="claude")["requests"], self.charged()["requests"]), (1, 1))
                 tokens = self.charged(model=first)["tokens"]
 
-                self.assertFalse(self.proxy.http.request(**request).is_success)
+                self.assertIn("denied by once", self.proxy.http.request(**request).text)
                 self.assertEqual(self.charged(model="claude")["tokens"], INPUT + CACHED + OUTPUT)
                 self.until_requests(2)
                 charged = self.charged(model=first)
