@@ -5,7 +5,7 @@ A broken stream loses its connection, and a cut one ends too early without an er
 An overloaded stream sends an error before any text, and an interrupted one after some text.
 A mute one lacks its usage, and a garbled answer is no JSON.
 A thinking one reasons for THINKING tokens before it answers, and a caching one writes half of its input to its cache.
-A held one answers only after `may_break` is set.
+A held one answers only after `may_break` is set, and a held-down one fails then.
 """
 
 import base64
@@ -253,11 +253,11 @@ class Handler(BaseHTTPRequestHandler):
 
         if mood == "garbled":
             return self.answer(b"<html>")
-        if mood == "held":
+        if mood in ("held", "held-down"):
             self.server.may_break.wait(300)
         if mood == "stuck":
             return self.rfile.read()
-        if mood == "down" or (mood == "flaky" and len(self.server.bodies) == 1):
+        if mood in ("down", "held-down") or (mood == "flaky" and len(self.server.bodies) == 1):
             return self.answer({"error": {"message": "out of order"}}, 500)
         if api not in WRITERS:
             whole, served = other(api, body)

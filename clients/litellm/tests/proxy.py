@@ -87,6 +87,7 @@ def models(url):
     yield model("mixed", "openai/gpt-4o", order=2)
     for number in (1, 2):
         yield model("down-twice", "openai/gpt-4o", "down") | {"model_info": {"id": f"id-down-{number}"}}
+    yield model("held-down", "openai/gpt-4o", "held-down")
     yield model("mute", "openai/gpt-4o", "mute")
     yield model("impatient", "openai/gpt-4o", "stuck", timeout=0.5)
     yield model("endless", "openai/gpt-4o", max_tokens=-1)

@@ -512,6 +512,19 @@ never = { on = { model = "gemini" }, meter = "tokens", cap = 1 }
                 self.assertEqual(self.charged()["output"], 100)
                 self.assert_warned("costs its estimate")
 
+    def test_a_request_that_no_longer_fits_is_not_charged_as_debt(self):
+        with self.kind("another call takes the last unit"), ThreadPoolExecutor(1) as pool:
+            request = chat("gpt-garbled", max_tokens=100, fallbacks=["held-down"])
+            call = pool.submit(self.proxy.http.request, **request)
+            until(lambda: len(self.provider.bodies) == 2)
+            limit = 'last = { on = { model = "gpt*" }, per = ["team"], calendar = "1/month" }\n'
+            self.proxy.apply(POLICY.replace("budget =", limit + "budget =", 1))
+            self.send(chat())
+            self.provider.may_break.set()
+            call.result()
+            until(lambda: "its request is not charged" in self.logged())
+            self.assertEqual((self.charged()["requests"], self.charged(model="gpt-garbled")["output"]), (1, 100))
+
     def until_requests(self, count):
         """No permit is held between the end of a fallback's reservation and the charge of the first model."""
         until(lambda: self.charged().get("requests") == count)

@@ -260,17 +260,22 @@ class Bill:
             await self._charge_superseded(self._superseded)
 
     async def _charge_superseded(self, superseded: Superseded) -> None:
-        """Charge the request to a model whose reservation has ended. Reserving nothing also passes a full limit."""
-        try:
-            reservation = await self.meters.reserve(self.attributes | {"model": superseded.model}, Usage(), 0)
-        except (tollkeeper.Error, MisnamedSum, UnknownMeters) as error:
-            log.error("cannot charge call %r to `%s` after its fallbacks failed: %s", self.id, superseded.model, error)
-            return
+        """Charge a model whose reservation has ended. If the request no longer fits, charge only the model's usage."""
+        attributes = self.attributes | {"model": superseded.model}
+        for requests, what in ((1, "request"), (0, "remaining usage")):
+            try:
+                reservation = await self.meters.reserve(attributes, Usage(), requests)
+            except (tollkeeper.Error, MisnamedSum, UnknownMeters) as error:
+                log.warning("call %r has no working fallback, and its %s is not charged: %s", self.id, what, error)
+                if superseded.used == Usage():
+                    return
+                continue
 
-        if superseded.warning:
-            log.warning("call %r %s", self.id, superseded.warning)
-        self.call, self._used = Call(self.id, reservation, is_answered=True), superseded.used
-        await self._settle()
+            if superseded.warning:
+                log.warning("call %r %s", self.id, superseded.warning)
+            self.call, self._used = Call(self.id, reservation, is_answered=True), superseded.used
+            await self._settle(requests)
+            return
 
     def _estimated(self, reason: str) -> Usage:
         log.warning("call %r %s, so it costs its estimate", self.id, reason)

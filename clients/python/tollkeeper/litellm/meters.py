@@ -102,7 +102,7 @@ class Meters:
         await self._check_sums(attributes)
 
         amounts = self.amounts(usage, handle.meters)
-        if not requests or not amounts:
+        if not amounts or (not requests and "requests" in handle.meters):
             amounts["requests"] = requests
         reservation = await self.client._reserve(self.api, attributes, amounts, {}, self.lease, handle.layout)
 
