@@ -385,7 +385,9 @@ def refusal(message: str, kind: str, status: int, headers: dict[str, str] | None
     error = ProxyException(message, kind, None, status, headers)
     error.status_code = status
     # Without this mark, one caller's denied fallback would put the deployment into cooldown for all callers.
-    cooldown_handlers.mark_advisor_orchestration_failure(error)
+    # The function has another purpose, but is the only such mark in both tested versions. Other versions may lack it.
+    if mark := getattr(cooldown_handlers, "mark_advisor_orchestration_failure", None):
+        mark(error)
     if exchange := gate.exchanges.get():
         exchange.denial_headers = headers or {}
     return error
