@@ -37,6 +37,26 @@ fn status(front: SocketAddr, path: &str, team: &str) -> u16 {
     send_request(front, path, &["host: api.example", &format!("x-team: {team}")]).unwrap().status
 }
 
+/// Regression: HAProxy 2.6.12 crashed when two of its threads ran Lua.
+#[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
+fn concurrent_requests_are_all_counted() {
+    in_each_host(&[], |front| {
+        std::thread::scope(|scope| {
+            for caller in 0..8 {
+                scope.spawn(move || {
+                    for team in (0..100).map(|number| format!("{caller}-{number}")) {
+                        assert_eq!(
+                            [(); 3].map(|()| status(front, "/calls", &team)),
+                            [200, 200, 429]
+                        );
+                    }
+                });
+            }
+        });
+    });
+}
+
 /// Regression: requests with a value of more than 1,024 bytes were denied.
 #[test]
 #[ignore = "needs a gateway; .ci/run runs it"]
