@@ -129,7 +129,7 @@ def start_node():
             esac
         done
         mount --bind lib /var/lib; mount --bind log /var/log
-        for folder in /run /opt /usr/libexec; do mount -t tmpfs none $folder; done
+        for folder in /run /usr/libexec; do mount -t tmpfs none $folder; done
         mount --make-rshared /
         # The kubelet insists on these values. It gets copies, and the machine's stay as they are.
         for pair in vm/overcommit_memory=1 kernel/panic=10 kernel/panic_on_oops=1; do
@@ -140,6 +140,9 @@ def start_node():
     """)
     use_ip_version(4)
     Path("containerd.toml").write_text(f"""version = 2
+        # The default is in /opt. A mount over that directory could hide this Python and the test's programs.
+        [plugins."io.containerd.internal.v1.opt"]
+        path = "{work}/opt"
         [plugins."io.containerd.grpc.v1.cri"]
         sandbox_image = "localhost/pause:1"
         restrict_oom_score_adj = true
