@@ -19,9 +19,11 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Instant;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
+use tollkeeper::engine::reservation::LATE_SETTLEMENT_MAX;
 use tollkeeper_testkit::{
     Daemon, Directory, Fleet, StartingDaemon, WAIT_TIMEOUT, binary, command, command_for,
     eventually_within, lock_shared, report_skipped, run,
@@ -217,6 +219,7 @@ impl Stored {
         if self.format > 4 {
             fleet.flags.push("--self-replace".to_owned());
         }
+        let started = Instant::now();
         fleet.restart(&[0, 1, 2]);
         fleet.await_ready();
         if self.format > 3 {
@@ -243,6 +246,10 @@ impl Stored {
         if self.format > 6 {
             format_7::assert_deferred_writes(&fleet);
         }
+        assert!(
+            started.elapsed().as_secs() < LATE_SETTLEMENT_MAX.as_secs_ceil(),
+            "the machine is too slow: the fixture's expired reservations can no longer be settled"
+        );
         self.assert_ends(fleet.node(1), "cluster");
         let leader = fleet.leader();
         let to = fleet.status(leader).unwrap()["applied"].to_string();
