@@ -589,8 +589,8 @@ class.read = ["GET *"]
 team = { on = "read", per = ["team"], bucket = "60/day burst 1000000", when_unavailable = "deny" }
 "#;
 
-/// Runs `tollkeeper bench` and returns its report.
-fn load(to: SocketAddr, in_flight: &str, keys: &str, seconds: &str) -> Value {
+/// Runs `tollkeeper bench` and returns its report. `end` is a flag such as `--seconds=5`.
+fn load(to: SocketAddr, in_flight: &str, keys: &str, end: &str) -> Value {
     let server = to.to_string();
     let output = tollkeeper_testkit::run(
         command(["bench", "--server", &server, "--connections", "50", "--json"]).args([
@@ -598,8 +598,7 @@ fn load(to: SocketAddr, in_flight: &str, keys: &str, seconds: &str) -> Value {
             in_flight,
             "--keys",
             keys,
-            "--seconds",
-            seconds,
+            end,
         ]),
     );
     assert_eq!(output.code, 0, "{output:?}");
@@ -639,7 +638,7 @@ fn a_node_is_ready_once_it_has_caught_up() {
     let away = (leader + 1) % 3;
     fleet.kill(away);
     charge_marker_keys(&fleet, leader);
-    load(fleet.node_addresses[leader].clients, "1", "1000", "3");
+    load(fleet.node_addresses[leader].clients, "1", "1000", "--seconds=3");
     fleet.restart(&[away]);
     fleet.await_ready();
     assert_marked(&fleet, away);
@@ -661,16 +660,15 @@ fn an_empty_node_joins_a_large_cluster_that_serves() {
         status["keys"]["now"].as_u64().unwrap_or_default()
     };
     let began = Instant::now();
-    while held(&fleet, leader) < target_keys * 98 / 100 {
-        // Each run begins with the same keys, so only a long run adds new ones.
-        load(at_leader, "128", keys, "60");
-        assert!(began.elapsed() < 10 * WAIT_TIMEOUT, "{} counters", held(&fleet, leader));
-    }
-    println!("{} counters after {:?}", held(&fleet, leader), began.elapsed());
-    let baseline = load(at_leader, "16", keys, "5");
+    // This many random choices hit 98.5 % of the keys.
+    load(at_leader, "128", keys, "--requests=21000000");
+    let counters = held(&fleet, leader);
+    println!("{counters} counters after {:?}", began.elapsed());
+    assert!(counters >= target_keys * 98 / 100);
+    let baseline = load(at_leader, "16", keys, "--seconds=5");
     println!("load alone: {baseline}");
     let loading = std::thread::scope(|scope| {
-        let loading = scope.spawn(|| load(at_leader, "16", keys, "40"));
+        let loading = scope.spawn(|| load(at_leader, "16", keys, "--seconds=40"));
         std::thread::sleep(Duration::from_secs(1));
         let starting = fleet.start(3);
         let began = Instant::now();
@@ -714,7 +712,7 @@ fn a_node_that_missed_deleted_log_entries_gets_a_snapshot() {
     while let before = applied(&fleet, leader)
         && before < at + 60_000
     {
-        load(at_leader, "1", "1000", "5");
+        load(at_leader, "1", "1000", "--seconds=5");
         let new_entries = applied(&fleet, leader) - before;
         println!("{new_entries} entries in 5 s");
         assert!(new_entries >= 500, "the log stands nearly still");
