@@ -665,6 +665,7 @@ fn an_empty_node_joins_a_large_cluster_that_serves() {
     let counters = held(&fleet, leader);
     println!("{counters} counters after {:?}", began.elapsed());
     assert!(counters >= target_keys * 98 / 100);
+    assert!(began.elapsed() < 10 * WAIT_TIMEOUT);
     let baseline = load(at_leader, "16", keys, "--seconds=5");
     println!("load alone: {baseline}");
     let loading = std::thread::scope(|scope| {
