@@ -3,7 +3,7 @@
 
     benches/replay.py target/release/tollkeeper [MILLIONS...]
 
-It prints the CPU time and the most memory of each. docs/reference/replay.md has the figures.
+It needs `goaccess`, and prints the CPU time and the most memory of each. docs/reference/replay.md has the figures.
 """
 
 import os
