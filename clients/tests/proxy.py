@@ -4,12 +4,13 @@ import contextlib
 import socket
 import struct
 import threading
+import time
 from collections import Counter
 
 from stage import Port
 
 HELLO, CHECK, BATCH, REPORT, RELEASE, RESERVE, SESSION = 0x01, 0x10, 0x18, 0x1A, 0x20, 0x25, 0x28
-SETTLE, CANCEL, WAIT = 0x22, 0x27, 0x29
+PING, SETTLE, CANCEL, WAIT = 0x02, 0x22, 0x27, 0x29
 ANSWER, ERROR = 0x8000, 0xFFFF
 SHUTTING_DOWN, NO_QUORUM, UNKNOWN_OUTCOME, UNSUPPORTED_FLAG = 0x0205, 0x0206, 0x0110, 0x0104
 DEADLINE, FAILED_OPEN, RESUMED, LAST_TRY = 0x0004, 0x0200, 0x0800, 0x8000
@@ -117,8 +118,9 @@ class Cut(Exception):
 
 
 class Proxy:
-    def __init__(self, server, unix_path=None):
+    def __init__(self, server, unix_path=None, ping_seconds=0):
         self.server, self.address = server, UnixPort(unix_path) if unix_path else Port()
+        self.ping_seconds = ping_seconds
         self.connections = 0
         # The connections that have carried a check.
         self.checking = set()
@@ -163,6 +165,8 @@ class Proxy:
     def requests(self, client, server, writing):
         for frame in frames(client):
             self.sent.update(ops(frame))
+            if op(frame) == PING:
+                time.sleep(self.ping_seconds)
             if CHECK in ops(frame):
                 self.checking.add(client)
             if answer := self.on_request(frame):

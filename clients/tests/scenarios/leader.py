@@ -9,13 +9,15 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 from caller import FOREVER, PATIENCE, Caller, Response, equal, until
 from proxy import ANSWER, CHECK, RELEASE, REPORT, HeldRequest, Proxy, Relay, op
-from stage import WITH_LUA, App, Stage, new_user, scenario
+from stage import WITH_LUA, App, Server, Stage, new_user, scenario
 
 from scenarios.cluster import CALLERS, leads, used
 
 # A client asks for the leader after this many answers from the log.
 LOG_ANSWERS = 16
 FAR_SECONDS = 0.1
+# Five of these must fit into the 2 s of a search for the leader.
+FOLLOWER_PING_SECONDS = 0.03
 # A stall of the machine must not change the leader.
 STEADY = ("--election-timeout", "500ms")
 # This leaves time for the scenarios that run beside a load.
@@ -41,6 +43,11 @@ def led_by_the_last(stage, flags=STEADY):
     nodes = stage.cluster(more_flags=flags)
     leader = until("a node leads", lambda: next(filter(leads, nodes), None))
     return [*(node for node in nodes if node is not leader), leader]
+
+
+def proxies_for_a_move(follower: Server, leader: Server) -> tuple[Proxy, Proxy]:
+    """On a busy machine a proxy adds over 2 ms, so a client would keep a follower that answers its pings at once."""
+    return Proxy(follower, ping_seconds=FOLLOWER_PING_SECONDS), Proxy(leader)
 
 
 def checks(nodes):
@@ -180,7 +187,7 @@ def the_leader_is_found_despite_slow_tls_handshakes(stage: Stage) -> None:
 def repeats_after_a_move(stage, end):
     """Holds back one answer during the move, and then calls `end`. Returns how often the check was sent again."""
     nodes = led_by_the_last(stage)
-    old, new = Proxy(nodes[0]), Proxy(nodes[2])
+    old, new = proxies_for_a_move(nodes[0], nodes[2])
     app, user = stage.app(old, new, api="strict"), new_user()
     held = []
 
@@ -235,7 +242,7 @@ def ask_just_after_a_move(app: App, new: Proxy, held: HeldRequest, line: str) ->
 @scenario(client_only=True, languages=("node", "go", "rust", "java"))
 def a_check_does_not_overtake_a_report(stage: Stage) -> None:
     nodes = led_by_the_last(stage)
-    old, new = Proxy(nodes[0]), Proxy(nodes[2])
+    old, new = proxies_for_a_move(nodes[0], nodes[2])
     app = stage.app(old, new, timeout_ms=LONG_TIMEOUT_MS)
     for remaining in (5, 4, 3, 2):
         app.ask("POST /login", USER, status=401).passed(remaining, 401)
@@ -251,7 +258,7 @@ def a_check_does_not_overtake_a_report(stage: Stage) -> None:
 @scenario(client_only=True)
 def a_check_does_not_overtake_a_release(stage: Stage) -> None:
     nodes = led_by_the_last(stage)
-    old, new = Proxy(nodes[0]), Proxy(nodes[2])
+    old, new = proxies_for_a_move(nodes[0], nodes[2])
     app = stage.app(old, new, timeout_ms=LONG_TIMEOUT_MS)
     with app.begin("GET /job", USER, stream_ms=FOREVER) as holder:
         equal(holder.head().status, 200)

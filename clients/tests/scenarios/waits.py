@@ -29,7 +29,7 @@ from proxy import (
 from stage import THREADED, WITH_LUA, App, Server, Stage, new_user, scenario
 
 from scenarios.cluster import leads, used
-from scenarios.leader import STEADY, until_at_the_leader
+from scenarios.leader import STEADY, proxies_for_a_move, until_at_the_leader
 
 PERMITS = 4
 # The quota of the limit `many`.
@@ -388,8 +388,8 @@ def assert_one_permit_and_charge_each(node: Server, user: User, callers: list[Ca
 @scenario(client_only=True, languages=WITH_LUA)
 def waiters_follow_the_client_to_the_leader(stage: Stage) -> None:
     leader, follower, _ = nodes = leader_first(stage)
-    proxy = Proxy(leader)
-    app, user = stage.app(follower, proxy, timeout_ms=SHORT_TIMEOUT_MS), new_user()
+    old, proxy = proxies_for_a_move(follower, leader)
+    app, user = stage.app(old, proxy, timeout_ms=SHORT_TIMEOUT_MS), new_user()
     permits = take_permits(leader, user)
     with contextlib.ExitStack() as stack:
         callers = queue_up(stack, app, user, 2, follower)
