@@ -24,7 +24,7 @@ STEADY = ("--election-timeout", "500ms")
 CALLER_PAUSE_SECONDS = 0.005
 # A request that takes this long is taken to wait. On a slow machine that can hide a fault, but not invent one.
 WAITING_SECONDS = 0.5
-# With this timeout, the wait after a move does not end by itself.
+# With this timeout, a held check does not fail over, and the wait after a move does not end by itself.
 LONG_TIMEOUT_MS = 8 * PATIENCE * 1000
 USER = {"user": "the-one-who-returns"}
 
@@ -188,7 +188,7 @@ def repeats_after_a_move(stage, end):
     """Holds back one answer during the move, and then calls `end`. Returns how often the check was sent again."""
     nodes = led_by_the_last(stage)
     old, new = proxies_for_a_move(nodes[0], nodes[2])
-    app, user = stage.app(old, new, api="strict"), new_user()
+    app, user = stage.app(old, new, api="strict", timeout_ms=LONG_TIMEOUT_MS), new_user()
     held = []
 
     def hold(frame):
