@@ -12,6 +12,11 @@ use crate::sync::{AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
 pub(crate) trait MemorySize {
     /// Returns the size in bytes. Runs at every unlock, so it must be cheap.
     fn memory_size(&self) -> u64;
+
+    /// Returns the size that a limit of the value's own applies to, or 0 if it has no such limit.
+    fn limited_size(&self) -> u64 {
+        0
+    }
 }
 
 /// A mutex, metered or plain, that [`lock`] accepts.
@@ -45,15 +50,25 @@ pub(crate) struct Metered<T> {
     /// The size at the last unlock. Relaxed ordering is enough: no other data is published through
     /// this value.
     bytes: AtomicU64,
+    /// Like `bytes`, for [`MemorySize::limited_size`].
+    limited_bytes: AtomicU64,
 }
 
 impl<T: MemorySize> Metered<T> {
     pub(crate) fn new(value: T) -> Self {
-        Self { bytes: AtomicU64::new(value.memory_size()), value: Mutex::new(value) }
+        Self {
+            bytes: AtomicU64::new(value.memory_size()),
+            limited_bytes: AtomicU64::new(value.limited_size()),
+            value: Mutex::new(value),
+        }
     }
 
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn limited_bytes(&self) -> u64 {
+        self.limited_bytes.load(Ordering::Relaxed)
     }
 }
 
@@ -65,14 +80,14 @@ impl<T: MemorySize> Lock for Box<Metered<T>> {
 
     fn locked(&self) -> Self::Guard<'_> {
         let value = self.value.lock().unwrap_or_else(PoisonError::into_inner);
-        MeteredGuard { value, bytes: &self.bytes }
+        MeteredGuard { value, metered: self }
     }
 }
 
 /// A guard that publishes the value's size when dropped.
 pub(crate) struct MeteredGuard<'a, T: MemorySize> {
     value: MutexGuard<'a, T>,
-    bytes: &'a AtomicU64,
+    metered: &'a Metered<T>,
 }
 
 impl<T: MemorySize> Deref for MeteredGuard<'_, T> {
@@ -91,6 +106,7 @@ impl<T: MemorySize> DerefMut for MeteredGuard<'_, T> {
 
 impl<T: MemorySize> Drop for MeteredGuard<'_, T> {
     fn drop(&mut self) {
-        self.bytes.store(self.value.memory_size(), Ordering::Relaxed);
+        self.metered.bytes.store(self.value.memory_size(), Ordering::Relaxed);
+        self.metered.limited_bytes.store(self.value.limited_size(), Ordering::Relaxed);
     }
 }

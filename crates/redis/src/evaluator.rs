@@ -14,7 +14,9 @@
 
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::store::effects::{self, EffectsRecord};
-use tollkeeper_engine::store::{NAME_BYTES_MAX, NEVER, Serials, StoreError, bytes_for_new_keys};
+use tollkeeper_engine::store::{
+    NAME_BYTES_MAX, NEVER, Serials, StoreError, bytes_for_new_keys, bytes_for_small_growth,
+};
 use tollkeeper_engine::time::{Now, Timestamp};
 
 use super::budget::{BYTES_MAX, ExceededResource, WorkBudget};
@@ -99,7 +101,7 @@ impl StoreDemand {
         let bytes_max = if growth > 0 { bytes_max() } else { u64::MAX };
         let capacity = match (has_new_key, has_existing_key) {
             (true, false) => bytes_for_new_keys(bytes_max),
-            (false, _) if growth <= GROWTH_SLACK_BYTES => bytes_max.saturating_add(bytes_max / 16),
+            (false, _) if growth <= GROWTH_SLACK_BYTES => bytes_for_small_growth(bytes_max),
             _ => bytes_max,
         };
         Self { growth, capacity }

@@ -12,6 +12,7 @@
 //! | 90% | [`KNOWN_PERCENT`] | growth of counters and Redis values; idempotency keys |
 //! | 92% | `SMALL_GROWTH_PERCENT` | counters with few permits; reservations on existing counters |
 //! | 96% | `RESERVED_PERCENT` | counters and sessions within their reserves |
+//! | 98% | | Redis keys within their reserve; small growth of Redis values |
 //! | 100% | | totals, grants and operators' changes (`headroom/billing.rs`) |
 //!
 //! A *reserve* is memory that is set aside for one purpose. The top 8% holds reserves: 2% for
@@ -44,7 +45,7 @@ use crate::metered::lock;
 use crate::reservation::{Reservations, Step};
 use crate::rules;
 use crate::session::{PERMIT_BYTES, RequestId};
-use crate::store::Store;
+use crate::store::{Store, limit_for_small_growth_only};
 use crate::sync::{AtomicU64, Ordering};
 use crate::table::{DecisionClock, Footprint, Pinned, Table};
 use crate::time::Now;
@@ -372,7 +373,16 @@ impl<'s> Headroom<'s> {
 
         let for_new_keys = Store::size_within(up_to(NEW_PERCENT).max(store_bytes));
         // The store accepts new keys up to seven eighths of its size limit.
-        (for_new_keys / 7 * 8).min(Store::size_within(up_to(KNOWN_PERCENT)))
+        let bytes_max = (for_new_keys / 7 * 8).min(Store::size_within(up_to(KNOWN_PERCENT)));
+
+        // Other data can grow after the store has filled, and push that limit far below the store's
+        // size. Existing counters then draw on the reserve for Redis keys to gain a digit.
+        let unused_reserves = self.table_copies * self.state.budget.reserves.unused();
+        if self.used().saturating_add(unused_reserves) < self.reserves_threshold() + reserve {
+            bytes_max.max(limit_for_small_growth_only(self.state.store.limited_bytes()))
+        } else {
+            bytes_max
+        }
     }
 
     /// Admits a command, and returns the memory that it may add. The caller must not hold any of

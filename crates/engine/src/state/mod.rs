@@ -806,4 +806,8 @@ impl MemorySize for Store {
     fn memory_size(&self) -> u64 {
         self.bytes()
     }
+
+    fn limited_size(&self) -> u64 {
+        self.size_in_bytes()
+    }
 }

@@ -235,6 +235,18 @@ pub const fn bytes_for_new_keys(bytes_max: u64) -> u64 {
     bytes_max - bytes_max / 8
 }
 
+/// Returns the size up to which an existing key may grow by a few bytes, so that a counter in a
+/// full store can gain a digit.
+pub const fn bytes_for_small_growth(bytes_max: u64) -> u64 {
+    bytes_max.saturating_add(bytes_max / 16)
+}
+
+/// Returns a limit under which a store of this size accepts [small growth](bytes_for_small_growth),
+/// but no other growth.
+pub(crate) const fn limit_for_small_growth_only(size: u64) -> u64 {
+    size - size / 32
+}
+
 /// Converts cluster time to microseconds.
 pub fn micros(time: Timestamp) -> i64 {
     (time.as_nanos() / 1000) as i64
@@ -461,6 +473,11 @@ impl Store {
     /// Like [`Store::size`], for one database.
     pub fn size_of(&self, database: u8) -> StoreSize {
         self.sizes.databases.get(usize::from(database)).copied().unwrap_or_default()
+    }
+
+    /// Returns the size that [`Store::is_below`] compares, including keys that are not swept yet.
+    pub(crate) fn size_in_bytes(&self) -> u64 {
+        self.sizes.all.bytes
     }
 
     /// Returns an upper bound on memory usage. The same keys give the same result on every machine,

@@ -237,6 +237,40 @@ fn a_full_store_refuses_new_keys_and_continues_with_the_old_ones() {
     assert_eq!([node.request("incr 0", 1), node.request("incr new", 101)], [":11\r\n", ":1\r\n"]);
 }
 
+/// Regression: the store's limit fell below its size, and `INCR` failed on a counter at 99.
+#[test]
+fn existing_counters_gain_digits_after_other_data_has_filled_the_budget() {
+    const BUDGET: u64 = 40_000_000;
+    // With few keys most pages are empty, and with many keys no page is.
+    for (keys, value_bytes) in [(500, 1000), (10_000, 1)] {
+        let mut node = Node::new(Evaluator::standalone());
+        node.state.set_memory_max(BUDGET, Default::default());
+        let used = |node: &Node| node.state.headroom(&node.state.table()).used();
+        let request = |node: &mut Node, line: &str| {
+            node.bytes_max = node.state.headroom(&node.state.table()).store_bytes_max();
+            node.request(line, 0)
+        };
+        for key in 0..keys {
+            let line = format!("set {key} {}", "v".repeat(value_bytes));
+            assert_eq!(request(&mut node, &line), "+OK\r\n");
+        }
+        request(&mut node, "set counter 99;hset bucket tokens 9");
+
+        // Records count twice, so the usage rises to 96%.
+        node.state.budget().set_record_bytes((BUDGET / 100 * 96 - used(&node)) / 2);
+        assert_eq!(request(&mut node, "incr counter"), ":100\r\n");
+        assert_eq!(request(&mut node, "hincrby bucket tokens 1"), ":10\r\n");
+        assert!(request(&mut node, "incr new").starts_with("-OOM "));
+        assert!(request(&mut node, &format!("append 0 {}", "v".repeat(99))).starts_with("-OOM "));
+
+        // Small growth cannot take the memory for billing and operators.
+        let append = |turn| format!("append {} {}", turn % keys, "v".repeat(16));
+        assert!((0..100_000).any(|turn| request(&mut node, &append(turn)).starts_with("-OOM ")));
+        assert!(used(&node).abs_diff(BUDGET / 100 * 98) < 1000, "{}", used(&node));
+        assert_eq!(request(&mut node, "incr counter"), ":101\r\n");
+    }
+}
+
 #[test]
 fn exec_runs_only_if_it_is_proven_that_no_watched_key_has_changed() {
     for (between, millis, incarnations) in [
