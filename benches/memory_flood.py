@@ -27,6 +27,8 @@ from servers import Node, planned, start
 
 QUOTA = 30_000
 PERMITS = 20
+# A flood leaves known customers 2 % of the state. On three nodes with the default limit, 600 reservations fill that.
+RESERVATIONS = 300
 LIMITS = {
     "bucket": f'bucket = "1/day burst {QUOTA}"',
     "sliding": f'sliding = "{QUOTA}/day"',
@@ -165,6 +167,8 @@ class Customer:
         """The permits last for two thirds of the flood. Then more of them must be denied."""
         for kind in KINDS[:-1]:
             if kind == "permits" and self.counted[kind] > progress * PERMITS * 1.5:
+                continue
+            if kind == "reservations" and self.counted[kind] > progress * RESERVATIONS:
                 continue
             try:
                 used = self.used(kind)
