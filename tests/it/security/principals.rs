@@ -248,13 +248,13 @@ fn principals_survive_a_restart_and_lose_their_permissions_at_once() {
     let tokens = ["first", "second"].map(|name| server.add(name, "check", &[]));
     let last = server.as_ops(&["principal", "remove", "ops"]);
     assert!(last.code == 2 && last.stderr.contains("must keep the `admin` permission"), "{last:?}");
-    // The files hold no token.
+    server.daemon.kill();
+    until("the server has exited", || server.daemon.has_exited());
+    // The files hold no token. A running server could delete a file while grep reads the directory.
     for token in &tokens {
         let found = run(std::process::Command::new("grep").args(["-r", token, data[1]]));
         assert_eq!(found.code, 1, "{found:?}");
     }
-    server.daemon.kill();
-    while !server.daemon.has_exited() {}
     server.daemon = Server::serve(&server.directory, &data);
     let listed = server.as_ops(&["principal", "list"]);
     assert!(listed.stdout.contains("second  check"), "{listed:?}");
