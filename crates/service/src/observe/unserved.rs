@@ -21,7 +21,8 @@ const LOG_INTERVAL_SECONDS: u32 = 10;
 /// How long an error is listed as a current problem.
 const RECENT_SECONDS: u32 = 60;
 
-const DETAIL_CHARS_MAX: usize = 160;
+/// Leaves room for a script's hash and the server's own error text.
+const DETAIL_CHARS_MAX: usize = 200;
 
 /// How many distinct details of one cause get their own log line at a time. The rest share a line.
 const DETAILS_MAX: usize = 16;
@@ -285,7 +286,9 @@ impl ErrorGroups {
     /// Counts an error in the group for `detail`, and returns that group. Returns `other` if there
     /// are too many groups.
     fn count_by_detail(&mut self, detail: &str) -> &mut ErrorGroup {
-        let index = self.by_detail.iter().position(|(error_group, _)| error_group.detail == detail);
+        let index = self.by_detail.iter().position(|(error_group, _)| {
+            without_figures(&error_group.detail).eq(without_figures(detail))
+        });
         let index = index.unwrap_or(self.by_detail.len());
         if index == DETAILS_MAX {
             return &mut self.other;
@@ -328,9 +331,21 @@ impl ErrorGroup {
     }
 }
 
+/// Returns the words of `detail` that are not numbers. A figure that changes, such as the memory
+/// limit, does not make a new problem.
+fn without_figures(detail: &str) -> impl Iterator<Item = &str> {
+    detail.split(' ').filter(|word| !word.bytes().all(|byte| byte.is_ascii_digit()))
+}
+
 fn sanitize(detail: &dyn Display) -> String {
     let visible = |char: char| if char.is_ascii_graphic() { char } else { ' ' };
-    detail.to_string().chars().take(DETAIL_CHARS_MAX).map(visible).collect()
+    let detail = detail.to_string();
+    let mut chars = detail.chars().map(visible);
+    let mut text: String = chars.by_ref().take(DETAIL_CHARS_MAX).collect();
+    if chars.next().is_some() {
+        text.push_str("[...]");
+    }
+    text
 }
 
 fn format_message(protocol: Protocol, cause: UnservedCause, detail: &str) -> String {
@@ -371,7 +386,7 @@ mod tests {
         let lines = lines.iter().map(|line| (line.message.contains("shpo"), line.count));
         assert_eq!(lines.collect::<Vec<_>>(), [(true, 1), (false, 100)]);
 
-        (0..1000).for_each(|name| unserved.record_unknown_name(None, &name));
+        (0..1000).for_each(|name| unserved.record_unknown_name(None, &format!("`{name}`")));
         assert_eq!(unserved.recent(Protocol::Http).len(), DETAILS_MAX + 1);
         assert_eq!(unserved.count(UnservedCause::NotFound), 1101);
     }
@@ -399,17 +414,42 @@ mod tests {
     fn details_beyond_the_maximum_share_a_line_and_all_are_counted() {
         let (unserved, cause) = (Unserved::default(), UnservedCause::RefusedScript);
         for round in 1..=2 {
-            (0..1000).for_each(|script| unserved.record(cause, None, &(round * 1000 + script)));
+            for script in 0..1000 {
+                unserved.record(cause, None, &format!("a{}", round * 1000 + script));
+            }
             let lines = unserved.tick(Protocol::Resp);
             let expected = [1; DETAILS_MAX].into_iter().chain([1000 - DETAILS_MAX as u64]);
             assert!(lines.iter().map(|line| line.count).eq(expected));
-            assert!(lines[0].message.contains(&format!(": {round}000;")));
+            assert!(lines[0].message.contains(&format!(": a{round}000;")));
             assert!((0..RECENT_SECONDS).all(|_| unserved.tick(Protocol::Resp).is_empty()));
             assert_eq!(
                 (unserved.recent(Protocol::Resp).len(), unserved.count(cause)),
                 (0, round * 1000)
             );
         }
+    }
+
+    #[test]
+    fn details_that_differ_only_in_a_figure_share_a_line_with_the_latest_figure() {
+        let (unserved, cause) = (Unserved::default(), UnservedCause::FailedCommand);
+        let script = "5ce675d4602c519af2620de333bc1324ff0bc5b1";
+        let detail = |bytes: u64| {
+            format!(
+                "the script {script} has failed: OOM the keys of Redis clients may take {bytes} \
+                 bytes, and there is no room for more: raise --resp-max-bytes or --max-memory"
+            )
+        };
+        (1..=100).for_each(|gigabytes| unserved.record(cause, None, &detail(gigabytes << 30)));
+        let [line] = &unserved.recent(Protocol::Resp)[..] else { panic!("not one line") };
+        assert_eq!(line.count, 100);
+        assert!(line.message.contains(&format!(": {};", detail(100 << 30))), "{line:?}");
+    }
+
+    #[test]
+    fn a_truncated_detail_is_marked() {
+        let longest = "a".repeat(DETAIL_CHARS_MAX);
+        assert_eq!(sanitize(&longest), longest);
+        assert_eq!(sanitize(&format!("{longest}b")), format!("{longest}[...]"));
     }
 
     #[test]

@@ -113,7 +113,7 @@ fn capacity_alarms(service: &Service) -> Vec<String> {
     let redis_bytes_max = bytes_for_new_keys(service.memory().redis_bytes_max());
     if is_nearly_full(service.state.store().size().bytes, redis_bytes_max) {
         alarms.push(
-            "memory for Redis keys is nearly full, and new keys will be refused once it is full: \
+            "memory for Redis keys is nearly full, and a new key that does not fit gets `OOM`: \
              raise `--resp-max-bytes` or `--max-memory`"
                 .to_owned(),
         );
