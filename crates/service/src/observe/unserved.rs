@@ -27,6 +27,9 @@ const DETAIL_CHARS_MAX: usize = 200;
 /// How many distinct details of one cause get their own log line at a time. The rest share a line.
 const DETAILS_MAX: usize = 16;
 
+/// How many of those lines one command or script may take, so that its errors hide no others.
+const DETAILS_PER_SUBJECT_MAX: usize = 4;
+
 /// The detail for a client that closed its connection or reset its stream before the response.
 pub const DISCONNECTED_EARLY: &str = "a client disconnected or cancelled before the response";
 
@@ -283,13 +286,15 @@ impl CauseStats {
 }
 
 impl ErrorGroups {
-    /// Counts an error in the group for `detail`, and returns that group. Returns `other` if there
-    /// are too many groups.
+    /// Counts an error in the group for `detail`, and returns that group. A subject with too many
+    /// groups reuses its last one. Returns `other` if the cause has too many groups.
     fn count_by_detail(&mut self, detail: &str) -> &mut ErrorGroup {
-        let index = self.by_detail.iter().position(|(error_group, _)| {
-            without_figures(&error_group.detail).eq(without_figures(detail))
-        });
-        let index = index.unwrap_or(self.by_detail.len());
+        let details = self.by_detail.iter().map(|(error_group, _)| &error_group.detail).enumerate();
+        let same_detail =
+            details.clone().find(|(_, known)| without_figures(known).eq(without_figures(detail)));
+        let mut same_subject = details.filter(|(_, known)| subject(known) == subject(detail));
+        let group = same_detail.or_else(|| same_subject.nth(DETAILS_PER_SUBJECT_MAX - 1));
+        let index = group.map_or(self.by_detail.len(), |(index, _)| index);
         if index == DETAILS_MAX {
             return &mut self.other;
         }
@@ -329,6 +334,11 @@ impl ErrorGroup {
         self.recent_seconds = RECENT_SECONDS;
         Some(count - std::mem::replace(&mut self.logged, count))
     }
+}
+
+/// Returns the text before the first colon, which names the command or script that failed.
+fn subject(detail: &str) -> &str {
+    detail.split_once(": ").map_or(detail, |(subject, _)| subject)
 }
 
 /// Returns the words of `detail` that are not numbers. A figure that changes, such as the memory
@@ -443,6 +453,23 @@ mod tests {
         let [line] = &unserved.recent(Protocol::Resp)[..] else { panic!("not one line") };
         assert_eq!(line.count, 100);
         assert!(line.message.contains(&format!(": {};", detail(100 << 30))), "{line:?}");
+    }
+
+    #[test]
+    fn a_script_with_varying_errors_hides_no_other() {
+        let (unserved, cause) = (Unserved::default(), UnservedCause::FailedCommand);
+        let fail_often = || {
+            for user in 0..100 {
+                unserved.record(cause, None, &format!("the script a has failed: no user u{user}"));
+            }
+        };
+        fail_often();
+        unserved.record(cause, None, &"the script b has failed: OOM");
+        fail_often();
+        let lines = unserved.recent(Protocol::Resp);
+        let lines = lines.iter().map(|line| (line.message.contains("script b"), line.count));
+        let expected = [(false, 2), (false, 2), (false, 2), (false, 194), (true, 1)];
+        assert_eq!(lines.collect::<Vec<_>>(), expected);
     }
 
     #[test]
