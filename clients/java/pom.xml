@@ -4,7 +4,7 @@
 
   <groupId>example.tollkeeper</groupId>
   <artifactId>tollkeeper-parent</artifactId>
-  <version>0.7.0</version>
+  <version>0.8.0</version>
   <packaging>pom</packaging>
   <name>Tollkeeper for Java</name>
 

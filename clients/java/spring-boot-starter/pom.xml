@@ -5,7 +5,7 @@
   <parent>
     <groupId>example.tollkeeper</groupId>
     <artifactId>tollkeeper-parent</artifactId>
-    <version>0.7.0</version>
+    <version>0.8.0</version>
   </parent>
 
   <artifactId>tollkeeper-spring-boot-starter</artifactId>

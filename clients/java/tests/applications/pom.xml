@@ -5,7 +5,7 @@
 
   <groupId>example.tollkeeper.tests</groupId>
   <artifactId>applications</artifactId>
-  <version>0.7.0</version>
+  <version>0.8.0</version>
   <packaging>pom</packaging>
 
   <modules>

@@ -8,7 +8,7 @@
 
   <groupId>example.tollkeeper.tests</groupId>
   <artifactId>starter</artifactId>
-  <version>0.7.0</version>
+  <version>0.8.0</version>
   <packaging>pom</packaging>
 
   <modules>

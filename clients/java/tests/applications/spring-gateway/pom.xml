@@ -5,7 +5,7 @@
   <parent>
     <groupId>example.tollkeeper.tests</groupId>
     <artifactId>applications</artifactId>
-    <version>0.7.0</version>
+    <version>0.8.0</version>
   </parent>
 
   <artifactId>spring-gateway</artifactId>
@@ -18,7 +18,7 @@
     <dependency>
       <groupId>example.tollkeeper</groupId>
       <artifactId>tollkeeper-spring-cloud-gateway</artifactId>
-      <version>0.7.0</version>
+      <version>0.8.0</version>
     </dependency>
     <dependency>
       <groupId>org.springframework.cloud</groupId>

@@ -5,7 +5,7 @@
   <parent>
     <groupId>example.tollkeeper.tests</groupId>
     <artifactId>starter</artifactId>
-    <version>0.7.0</version>
+    <version>0.8.0</version>
   </parent>
 
   <artifactId>webflux</artifactId>
