@@ -189,7 +189,7 @@ impl Payments<'_> {
         now: Now,
     ) -> ByLink<LinkChange> {
         let mut rest = units.min(UNITS_MAX);
-        let mut parts: ByLink<u64> = smallvec::from_elem(0, chain.links.len());
+        let mut parts = ByLink::<u64>::from_elem(0, chain.links.len());
         for (part, link) in parts.iter_mut().zip(chain.links).rev() {
             *part = rest.min(self.paid(link, chain, now));
             rest -= *part;
