@@ -17,7 +17,6 @@ INDEX = "docs/README.md"
 # book.toml excludes this directory from the search.
 FILES = "files"
 IMAGES = (".png", ".svg", ".jpg", ".gif")
-STUB = ("This page has moved", "This page is now")
 
 
 class Book:
@@ -105,7 +104,7 @@ class Book:
             siblings = {link for link in self.links[candidate] if posixpath.dirname(link) == directory} - set(listed)
             return len(siblings), len(posixpath.commonpath([candidate, page]))
 
-        if page in self.file_pages or self.pages[page].startswith(STUB):
+        if page in self.file_pages:
             return None
         candidates = [candidate for candidate in listed if page in self.links[candidate]]
         if page in self.generated:

@@ -10,7 +10,7 @@
   const PHRASE_WEIGHTS = { title: 1.8, body: 1.25 };
   const PAGE_WEIGHTS = [
     [/^(docs\/internals|benches|fuzz|clients\/tests|protocol\/vectors)\//, 0.4],
-    [/^CHANGELOG|upgrade-notes\//, 0.5],
+    [/^CHANGELOG|upgrading-older-releases/, 0.5],
     [/^docs\/README|^protocol\//, 0.6],
     [/^docs\/reference\/(commands|http)\//, 0.75],
   ];
@@ -18,8 +18,7 @@
   // The list of all flags has some words of almost any query, so it has its full weight only in a search for a flag.
   const FLAG_LIST = { url: "docs/reference/settings.html#server-flags", weight: 0.6 };
 
-  function sectionWeight(query, ref, section) {
-    if (/^This page (has moved|is now)/.test(section.body)) return 0;
+  function sectionWeight(query, ref) {
     const url = window.search.doc_urls[ref];
     if (url === FLAG_LIST.url && !query.includes("--")) return FLAG_LIST.weight;
     return PAGE_WEIGHTS.find(([pattern]) => pattern.test(url))?.[1] ?? 1;
@@ -62,9 +61,8 @@
     return [...scores]
       .map(([ref, score]) => {
         const doc = store.getDoc(ref);
-        return { ref, doc, score: score * sectionWeight(query, ref, doc) * phraseWeight(query, doc) };
+        return { ref, doc, score: score * sectionWeight(query, ref) * phraseWeight(query, doc) };
       })
-      .filter(({ score }) => score > 0)
       .sort((first, second) => second.score - first.score);
   };
 

@@ -36,7 +36,6 @@ class SiteTest(unittest.TestCase):
             "docs/README.md": "## Operate\n\n- [Runbook](run/README.md), with [a remark](../README.md)",
             "docs/run/README.md": "[disk](disk.md#full)",
             "docs/run/disk.md": "# Disks",
-            "docs/old.md": "This page has moved",
         }
         book = Book(self.tree(files), {})
         self.assertEqual(book.pages["README.md"], f"{code}[policy](files/p.toml.md)")

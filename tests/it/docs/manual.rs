@@ -349,18 +349,15 @@ fn the_first_page_leads_to_all_others() {
             links(index).iter().any(|link| link.split('#').next() == Some(target))
         })
     };
-    let pages = files.iter().filter_map(|(file, text)| Some((file.strip_prefix("docs/")?, text)));
-    let pages: Vec<_> =
-        pages.filter(|(page, _)| page.contains('/') && page.ends_with(".md")).collect();
+    let pages = files.keys().filter_map(|file| file.strip_prefix("docs/"));
+    let pages: Vec<_> = pages.filter(|page| page.contains('/') && page.ends_with(".md")).collect();
     assert!(pages.len() > 30, "the test has not found the manual");
-    for (page, text) in pages {
-        // A page may be listed in its directory's index instead. Stubs only keep old links working.
+    for page in pages {
+        // A page may be listed in its directory's index instead.
         let (directory, name) = page.rsplit_once('/').unwrap();
         let is_listed = links_to("docs/README.md", page)
-            || links_to(&format!("docs/{directory}/README.md"), name)
-            || links_to("docs/operating/upgrading.md", page.trim_start_matches("operating/"))
-                && directory.ends_with("upgrade-notes");
-        assert!(is_listed || text.starts_with("This page has moved"), "no index lists {page}");
+            || links_to(&format!("docs/{directory}/README.md"), name);
+        assert!(is_listed, "no index lists {page}");
     }
 }
 
