@@ -171,8 +171,9 @@ def load_intended(path):
 def missing_upgrade_notes(intended):
     root = HERE.parent.parent
     version = re.search(r'^version = "(.*)"', (root / "Cargo.toml").read_text(), re.MULTILINE)[1]
-    path = root / f"docs/operating/upgrade-notes/{version}.md"
-    notes = " ".join(path.read_text().split()) if path.exists() else ""
+    path = root / "CHANGELOG.md"
+    section = path.read_text().partition(f"\n## {version}")[2].partition("\n## ")[0]
+    notes = " ".join(section.split())
     return [f"{path} must name the difference '{entry.name}' with these words: {entry.upgrade_note}"
             for entry in intended if not entry.upgrade_note or entry.upgrade_note not in notes]
 
