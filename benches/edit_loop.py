@@ -53,9 +53,7 @@ def edits(checkouts: list[Path]) -> None:
     with ExitStack() as undo:
         for crate, name, tests in EDITS:
             for checkout in checkouts:
-                # Checkouts of 0.3.0 and before have the crates as folders of `src`.
-                folder = f"crates/{crate}/src" if (checkout / "crates").is_dir() else f"src/{crate}"
-                file = checkout / folder / name
+                file = checkout / "crates" / crate / "src" / name
                 cargo_test(file.parent, "--lib", tests)
                 text = file.read_bytes()
                 undo.callback(file.write_bytes, text)

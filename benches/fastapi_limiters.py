@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Compares bare FastAPI, FastAPI with our middleware, and FastAPI with slowapi on Redis.
 
-    pip install fastapi==0.171.0 uvicorn==0.59.1 httptools==0.9.0 uvloop==0.24.0 slowapi==0.1.10 'redis[hiredis]==8.2.1'
+    pip install fastapi==0.172.0 uvicorn==0.59.1 httptools==0.9.0 uvloop==0.24.0 slowapi==0.1.10 'redis[hiredis]==8.2.1'
     python benches/fastapi_limiters.py target/release/tollkeeper [ROUNDS] [SECONDS]
 
 It needs Linux and `redis-server`. The applications take turns under the same load: 32 connections,

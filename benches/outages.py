@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """Breaks a cluster of three nodes in four ways, and counts what passes and what is denied in front of it.
 
-The fronts are the examples for nginx, Caddy and Envoy, and the WSGI middleware of a release and of this
-checkout. Envoy has its default timeout of 20 ms. All fronts share each fault, and each has its own
-customers, one of each sort for a bucket, a sliding window and a calendar window:
+The fronts are the examples for nginx, Caddy and Envoy, and the WSGI middleware. Envoy has its default
+timeout of 20 ms. All fronts share each fault, and each has its own customers, one of each sort for a bucket,
+a sliding window and a calendar window:
 
     spent    has used up the quota before the fault
     greedy   begins with the fault, and asks for many times the quota
@@ -13,7 +13,7 @@ A node that answers by itself may admit one further quota, so the bound is the q
 such nodes. The script exits 1 if a greedy customer exceeds that bound, a spent one passes with an answer,
 or a modest one is denied. Requests for which a front got no answer are counted apart.
 
-It takes six minutes, and needs the gateways on the PATH, `cc` and `git`. A busy machine makes nodes late and
+It takes six minutes, and needs the gateways on the PATH, and `cc`. A busy machine makes nodes late and
 fronts give up. Midnight in UTC gives a calendar window a new quota.
 """
 
@@ -38,7 +38,6 @@ from pathlib import Path
 from servers import Node, Ports
 
 ROOT = Path(__file__).resolve().parents[1]
-RELEASE = "4a8c29b"
 NODES = (1, 2, 3)
 KINDS = ("bucket", "sliding", "calendar")
 FAULTS = {"kill": "leader killed", "cut": "leader cut off", "hang": "follower's disk hangs", "stop": "two nodes stopped"}
@@ -61,7 +60,7 @@ GATEWAYS = {
     "caddy": ["run", "--config", "Caddyfile", "--adapter", "caddyfile"],
     "envoy": ["-c", "envoy.yaml", "--use-dynamic-base-id", "--log-level", "warning"],
 }
-MIDDLEWARE = (f"python-{RELEASE}", "python")
+MIDDLEWARE = "python"
 APPLICATION = """
 import socketserver, sys, tollkeeper, wsgiref.simple_server as wsgi
 class Server(socketserver.ThreadingMixIn, wsgi.WSGIServer):
@@ -157,7 +156,7 @@ class Stage:
         node.flags += [f"--tls=node-{number}", "--peer-tls=off", "--workers=1"]
         node.flags += ["--http-trusted=127.0.0.1", "--http-headers=team=X-Team", *self.flags]
         node.variables = {"LD_PRELOAD": os.path.abspath("disk.so"), "HANG": f"node-{number}/hang"}
-        # As in examples/cluster/for-gateways. Older releases ignore the variable, but would refuse the flag.
+        # As in examples/cluster/for-gateways.
         node.variables["TOLLKEEPER_ANSWER_WITHIN"] = "500ms"
 
         node.start()
@@ -223,11 +222,10 @@ class Stage:
         variables = {"TOLL_TLS": "on", "HOME": os.path.abspath(name), "LD_LIBRARY_PATH": ":".join(libraries)}
         self.spawn(name, [str(program), *GATEWAYS[name]], variables)
 
-    def start_application(self, name: str, nodes: list[int]) -> None:
+    def start_application(self, nodes: list[int]) -> None:
         servers = ",".join(self.address(node, "listen") for node in nodes)
-        checkout = ROOT if name == "python" else Path(RELEASE).resolve()
-        variables = {"PYTHONPATH": f"{checkout}/clients/python", "PYTHONDONTWRITEBYTECODE": "1"}
-        self.spawn(name, [sys.executable, "-c", APPLICATION, str(self.ports[name]), servers], variables)
+        variables = {"PYTHONPATH": f"{ROOT}/clients/python", "PYTHONDONTWRITEBYTECODE": "1"}
+        self.spawn(MIDDLEWARE, [sys.executable, "-c", APPLICATION, str(self.ports[MIDDLEWARE]), servers], variables)
 
     async def inflict(self, fault: str, nodes: list[int]) -> None:
         """Breaks the first node, or the first two, and mends them when the fault is over."""
@@ -309,8 +307,8 @@ async def try_fault(stage: Stage, fault: str, fronts: list[str]) -> bool:
     if fault == "hang":
         nodes.reverse()
     # An application begins with its first node, so it starts anew with the one that will fail.
-    for name in set(fronts) & set(MIDDLEWARE):
-        stage.start_application(name, nodes)
+    if MIDDLEWARE in fronts:
+        stage.start_application(nodes)
     everybody = [Customers(front, stage.ports[front], fault) for front in fronts]
     for customers in everybody:
         await until(f"{customers.front} denies", customers.is_spent)
@@ -342,7 +340,7 @@ async def run(stage: Stage, faults: list[str], fronts: list[str]) -> bool:
 
 
 def main() -> int:
-    known = [*GATEWAYS, *MIDDLEWARE]
+    known = [*GATEWAYS, MIDDLEWARE]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary", type=Path)
     parser.add_argument("fronts", nargs="*", default=known, metavar="front", help=f"{', '.join(known)} [default: all]")
@@ -356,9 +354,6 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     os.chdir(directory := tempfile.mkdtemp(prefix="outages-"))
     subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-o", "disk.so", "-", "-ldl"], input=HANGING_DISK.encode(), check=True)
-    if MIDDLEWARE[0] in options.fronts:
-        archive = subprocess.check_output(["git", "-C", ROOT, "archive", f"--prefix={RELEASE}/", RELEASE, "clients/python"])
-        subprocess.run(["tar", "-x"], input=archive, check=True)
     holds = False
     try:
         holds = asyncio.run(run(stage, options.fault or list(FAULTS), options.fronts))

@@ -9,7 +9,6 @@ import os
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -21,12 +20,11 @@ from litellm.proxy import common_request_processing, proxy_server
 from litellm.proxy._types import ProxyException, UserAPIKeyAuth
 from litellm.router_utils import cooldown_handlers
 from tollkeeper.litellm import auth, catalog, estimates, fields, gate
-from tollkeeper.litellm.call import Bill, Call, end, log
-from tollkeeper.litellm.estimates import DEFAULT_MAX_TOKENS, LENGTH_FIELDS, PROMPT_FIELDS, count, prompt_tokens
+from tollkeeper.litellm.call import Bill, Call, log
 from tollkeeper.litellm.meters import Meters, MisnamedSum, UnknownMeters
 from tollkeeper.litellm.probes import Obstacle
 from tollkeeper.litellm.streams import Transcript
-from tollkeeper.litellm.usage import PARTS, Data, Usage, cached_tokens, costs, member
+from tollkeeper.litellm.usage import PARTS, Data, Usage, member
 
 API = os.environ.get("TOLLKEEPER_API", "litellm")
 LEASE = float(os.environ.get("TOLLKEEPER_LEASE", 1800))
@@ -330,7 +328,6 @@ async def reserve(bill: Bill, model: str, data: Data) -> None:
 
     bill.has_tokens = fields.has_tokens(data, bill.call_type)
     await bill.reserve(model, estimate, [] if bill.has_tokens else [Obstacle("no_tokens", PARTS)])
-    current.set(bill.call)
 
 
 async def largest_that_fits(bill: Bill, model: str, candidates: dict[int, Usage]) -> int:
@@ -391,25 +388,6 @@ def refusal(message: str, kind: str, status: int, headers: dict[str, str] | None
     if exchange := gate.exchanges.get():
         exchange.denial_headers = headers or {}
     return error
-
-
-# Operators' own hooks may use the names below, and those that this file only imports.
-current: ContextVar[Call | None] = ContextVar("tollkeeper_call", default=None)
-
-
-def bound_and_estimate(data: Data, call_type: str) -> dict[str, int]:
-    """The most that a call can cost. If nothing limits its answer's length, this adds a limit."""
-    model = str(data.get("model") or "")
-    most = estimates.estimate(model, data, call_type)
-    deployments = estimates.deployments(model)
-    if not any(estimates.given_length(deployment.params, call_type) for deployment in deployments):
-        estimates.bound(data, deployments[0], call_type, most.prompt)
-    return costs(most.prompt + most.answer, most.dollars) | token_parts(most.prompt, most.answer, 0)
-
-
-def token_parts(prompt: int, answer: int, cached: int) -> dict[str, int]:
-    """Disjoint parts for a weighted sum. LiteLLM counts cached tokens within the prompt."""
-    return Usage(prompt, answer, cached).parts() if SENDS_PARTS else {}
 
 
 limiter = Limiter()

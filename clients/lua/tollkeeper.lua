@@ -97,7 +97,7 @@ local NO_FORWARD, NOT_LEADER = 0x0080, 0x0207
 local ANSWER, RENDERED, DEADLINE, LONG_VALUES = 0x8000, 0x0002, 0x0004, 0x4000
 local LAST_TRY, RETRIES = 0x8000, 0x8000
 local WAIT, PERMIT_WAITS, CAN_WAIT, RESUMED, WAITING = 0x0029, 0x1000, 0x2000, 0x0800, 0x2000
-local UNSUPPORTED_FLAG, RETRY_AFTER, TICKET_BYTES = 0x0104, 1, 8
+local RETRY_AFTER, TICKET_BYTES = 1, 8
 local UNKNOWN_HANDLE, STALE_HANDLE, BAD_ATTRIBUTE, TABLE_FULL = 0x010A, 0x010B, 0x010C, 0x0203
 local TOO_LARGE, UNKNOWN_OUTCOME = 0x0105, 0x0110
 -- DEADLINE_EXCEEDED, OVERLOADED, SHUTTING_DOWN and NO_QUORUM: nothing was charged, so a retry on another node is safe.
@@ -749,8 +749,6 @@ end
 -- 4. whether to retry on another node
 -- 5. whether this node is unable to make an exact decision
 function Client:ask(socket, request, api, values, cost, is_early, call)
-  -- Backward compatibility: the first release had no `request` argument.
-  if type(request) == "string" then return self:ask(socket, CHECK, request, api, values) end
   call = call or {}
   -- Three attempts, because both the handle and the session may be stale.
   for _ = 1, 3 do
@@ -811,9 +809,7 @@ function Client:ask(socket, request, api, values, cost, is_early, call)
       return answer, nil, not closes
     else
       if SETUP_ERRORS[code] then call.has_setup_error = true end
-      -- A node of an older release does not know RESUMED.
-      local again = TRY_ANOTHER[code] or ticket and code == UNSUPPORTED_FLAG
-      return nil, message, not closes, again, CANNOT_DECIDE[code]
+      return nil, message, not closes, TRY_ANOTHER[code], CANNOT_DECIDE[code]
     end
     if closes then return nil, message, false, true end
   end
@@ -831,8 +827,8 @@ function Client:at_any_node(attempt, context)
     local index = (first + step - 1) % count + 1
     local node = nodes and nodes[index] or self
     local result, why, again = attempt(node, index, context)
-    -- A partitioned node of an older release fails open. The request may have been charged, so only later requests fail
-    -- over. Do not fail over after a local fallback decision: the next node would grant the quota again.
+    -- A node that cannot decide may fail open. The request may have been charged, so only later requests fail over.
+    -- Do not fail over after a local fallback decision: the next node would grant the quota again.
     local failed = not result or (type(result) == "table" and result.failed_open and not result.is_local)
     if failed and self.current == index then self.current = index % count + 1 end
     if result then return result end

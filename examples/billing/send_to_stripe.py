@@ -307,12 +307,12 @@ def list_totals(api: str, limit: str, start: str) -> tuple[list[Any], list[str]]
     return [json.loads(line) for line in done.stdout.splitlines()], remarks
 
 
-def secret_fingerprint() -> str | None:
-    """Returns what identifies the cluster, or None if the server is older than 0.6.0."""
+def secret_fingerprint() -> str:
+    """Returns what identifies the cluster."""
     done = subprocess.run(["tollkeeper", "status", "--json"], capture_output=True, check=False)
     if done.returncode:
         raise Stop(f"cannot identify the cluster: {done.stderr.decode().strip()}")
-    fingerprint: str | None = json.loads(done.stdout).get("secret_fingerprint")
+    fingerprint: str = json.loads(done.stdout)["secret_fingerprint"]
     return fingerprint
 
 
@@ -534,10 +534,10 @@ class Sender:
     def saved_rows(self) -> list[Any]:
         return [json.loads(listed) for (listed,) in self.record.execute("SELECT listed FROM totals")]
 
-    def check_cluster(self, rows: list[Any], fingerprint: str | None) -> None:
+    def check_cluster(self, rows: list[Any], fingerprint: str) -> None:
         """Stops if the record belongs to another cluster, whose own record would send the same rows again."""
         known = self.record.execute("SELECT secret_fingerprint FROM cluster").fetchone()
-        if known and fingerprint:
+        if known:
             is_foreign = known[0] != fingerprint
         else:
             # Ids differ between clusters, so another cluster lists only unknown rows for the periods in the record.
@@ -551,7 +551,7 @@ class Sender:
                 f"{self.args.record} belongs to another cluster; check TOLLKEEPER_ADMIN, "
                 "or pass --new-cluster once if this cluster has replaced the other one"
             )
-        if fingerprint and (is_foreign or not known):
+        if is_foreign or not known:
             self.record.execute("DELETE FROM cluster")
             self.record.execute("INSERT INTO cluster VALUES (?)", [fingerprint])
 

@@ -1,4 +1,4 @@
-"""Runs the blocks of docs/billing/selling.md and payments.md, and the move from a `level` in the upgrade notes of 0.4.0."""
+"""Runs the blocks of docs/billing/selling.md and payments.md."""
 
 import base64
 import calendar
@@ -23,15 +23,8 @@ ROOT = Path(__file__).resolve().parents[2]
 YEAR = time.gmtime().tm_year + 1
 GUIDE = "".join((ROOT / "docs/billing" / page).read_text("utf-8") for page in ("selling.md", "payments.md"))
 GUIDE = re.sub(r"\b(202[68])-", lambda year: f"{int(year[1]) - 2026 + YEAR}-", GUIDE)
-NOTES = (ROOT / "upgrade-notes/0.4.0.md").read_text("utf-8")
-MOVE = NOTES.split("### Credits as a level")[1].split("\n## ")[0]
 SECRET = b"the secret of the tests' webhooks"
 TIMEOUT = 60
-LEVEL_POLICY = """schema = 1
-[api.shop.limit]
-plan = { per = ["account"], calendar = "1000/month", status = 402, otherwise = "credits" }
-credits = { per = ["account"], level = 100 }
-"""
 
 
 def blocks(page, language):
@@ -217,25 +210,3 @@ class Selling(Shop):
             self.assertTrue(self.assert_books(granted=granted)["gaps"], data)
             self.shell(IMPORT)
             self.assert_books(granted=7700, revoked=2000, balance=5700)
-
-    def test_the_move_from_a_level_loses_no_unit(self):
-        read, switch = blocks(MOVE, "sh")
-        self.write("policy.toml", LEVEL_POLICY)
-        self.write("prepaid.toml", blocks(MOVE, "toml")[0])
-        self.write("customers.csv", "account\nacme\nidle\ndebtor\n")
-        self.serve_in_november()
-        self.shell("tollkeeper override set shop.credits account=acme block")
-        self.shell(read, code=1)
-        self.shell("""
-            tollkeeper override set shop.credits account=acme 5100
-            tollkeeper check shop / account=acme --cost 900
-            tollkeeper check shop / account=acme --cost 1200
-            tollkeeper adjust shop / account=debtor --limit credits --by 130
-        """)
-
-        for command in (read, switch, switch):
-            self.shell(command)
-        for account, balance in [("acme", 3900), ("idle", 100), ("debtor", -30)]:
-            self.assert_books(f"tollkeeper credits show shop.balance account={account}", balance=balance)
-        self.shell("tollkeeper check shop / account=acme --cost 4000")
-        self.shell("tollkeeper check shop / account=acme", code=1)

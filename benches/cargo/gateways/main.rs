@@ -24,7 +24,6 @@
 mod common;
 mod configs;
 mod http;
-#[allow(dead_code, reason = "the other bench needs the rest")]
 #[path = "../peers/program.rs"]
 mod program;
 #[allow(dead_code, reason = "the other bench needs the rest")]
@@ -107,9 +106,6 @@ fn main() {
     let build = Build::probe(arguments.binaries().pop().expect("a binary"));
     let limitador = arguments.after("--limitador");
     println!("The measured build is {build}.");
-    if !build.has_sockets {
-        println!("SKIPPED its rows on Unix sockets, because it lacks them.");
-    }
     if limitador.is_none() {
         println!("SKIPPED the baseline for Envoy: name its program with --limitador.");
     }
@@ -126,12 +122,7 @@ fn main() {
 
 impl Bench<'_> {
     fn measure(&self, gateway: Gateway, limiter: Limiter, transport: Transport) -> Sample {
-        let can_run = match limiter {
-            Limiter::Limitador => self.limitador.is_some(),
-            Limiter::Cluster(_) => transport == Tcp || self.build.has_sockets,
-            _ => true,
-        };
-        if !can_run {
+        if limiter == Limiter::Limitador && self.limitador.is_none() {
             return [f64::NAN; 4];
         }
         let directory = Directory::new("bench");

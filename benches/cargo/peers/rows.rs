@@ -142,7 +142,6 @@ pub(crate) fn echo() -> Row<'static> {
     Row { name: "Echo server".into(), ..row }
 }
 
-/// The rows that this Tollkeeper binary can run.
 pub(crate) fn tollkeeper_rows<'a>(build: &Build<'a>) -> Vec<Row<'a>> {
     use Workload::{Binary, Client, Increx, Policy, Script, Throttle};
 
@@ -212,20 +211,7 @@ pub(crate) fn tollkeeper_rows<'a>(build: &Build<'a>) -> Vec<Row<'a>> {
             CLUSTER,
         ),
     ];
-    let mut rows = rows_of("Tollkeeper", client_lines.into_iter().chain(lines));
-    if !build.has_increx {
-        println!("SKIPPED the rows with `INCREX` for {binary}, which lacks it.");
-        rows.retain(|row| row.workload != Increx);
-    }
-    if !build.has_early_replies {
-        println!("SKIPPED the rows with early replies for {binary}, which lacks them.");
-        rows.retain(|row| !matches!(row.setup, Setup::Cluster { flag: REPLIES_EARLY, .. }));
-    }
-    if !build.has_sockets {
-        println!("SKIPPED the rows on Unix sockets for {binary}, which lacks them.");
-        rows.retain(|row| row.transport == Transport::Tcp);
-    }
-    rows
+    rows_of("Tollkeeper", client_lines.into_iter().chain(lines))
 }
 
 /// The rows that need no `INCREX`. `cell` is the path of redis-cell's module.

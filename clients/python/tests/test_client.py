@@ -9,7 +9,6 @@ import unittest
 from unittest.mock import patch
 
 from tollkeeper import Answer, AsyncClient, Code, Refused, Unavailable, requests
-from tollkeeper.connection import Connection
 from tollkeeper.requests import CHECK, HELLO, LAST_TRY, RELEASE, REPORT, REQUEST_ID, SESSION
 
 from .mock import PATIENCE, Mock, answer_to, error, frame, until, with_permit
@@ -83,11 +82,6 @@ class Client(unittest.IsolatedAsyncioTestCase):
     async def test_a_dropped_client_closes_its_connection(self):
         await AsyncClient(self.mock.address, timeout=PATIENCE).check("media", IMAGE)
         await until(self.mock.writers[0].is_closing)
-
-    async def test_a_connection_can_be_made_of_streams(self):
-        connection = Connection(*await asyncio.open_connection(*self.mock.address.split(":")))
-        self.assertEqual(await connection.call(requests.session()), 1)
-        connection.close()
 
     async def test_answers_may_come_in_any_order_and_byte_by_byte(self):
         client = await self.connected()

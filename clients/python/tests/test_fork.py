@@ -130,16 +130,6 @@ assert all(loop.run_until_complete(pending))
 """
         self.assertEqual(self.calls_after(program), 12)
 
-    def test_legacy_client(self):
-        program = """
-host, port = os.environ["TOLLKEEPER_TEST_SERVER"].split(":")
-legacy = tollkeeper.Client(host, int(port), timeout=50); handle = legacy.prepare("jobs")
-def work():
-    for _ in range(10): assert legacy.check(handle, ROUTE).allowed and legacy.ping(me := b"%d" % os.getpid()).payload == me
-everywhere(work)
-"""
-        self.assertEqual(self.calls_after(program), 60)
-
     def test_a_child_that_exits_inside_a_with_block_leaves_the_reservation_open(self):
         program = """
 with client.reserve("jobs", ROUTE, {"requests": 100}) as reservation:

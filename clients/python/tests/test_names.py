@@ -1,4 +1,4 @@
-"""Fails if a public name of a release is gone.
+"""Fails if a public name of the last release is gone.
 
 `names/COMMIT.txt` has a line for each name, with a constant's value and a function's parameters. To
 list a release, run this file with the release's package in PYTHONPATH.
@@ -12,10 +12,8 @@ import inspect
 import unittest
 from pathlib import Path
 
-import tollkeeper
-
-# The first client's file was also a program that tested a server. `exercises.py` has that part.
-SELF_TEST = ("exercise_", "main")
+# The documented modules that need no framework, and the module with the types that the clients return.
+MODULES = ("tollkeeper", "tollkeeper.testing", "tollkeeper.answers")
 
 
 def functions(owner, name):
@@ -66,7 +64,7 @@ def names_in(module):
     imported = {alias.name for node in imports for alias in node.names}
     for name in getattr(module, "__all__", vars(module).keys() - imported):
         path, value = f"{module.__name__}.{name}", getattr(module, name)
-        if name.startswith(("_", *SELF_TEST)):
+        if name.startswith("_"):
             continue
         yield path
         if inspect.isfunction(value):
@@ -78,25 +76,15 @@ def names_in(module):
 
 
 def public_names():
-    files = [file for folder in getattr(tollkeeper, "__path__", []) for file in Path(folder).glob("[a-z]*.py")]
-    modules = [tollkeeper, *(importlib.import_module(f"tollkeeper.{file.stem}") for file in files)]
-    return {line for module in modules for line in names_in(module)}
+    return {line for module in MODULES for line in names_in(importlib.import_module(module))}
 
 
 class Names(unittest.TestCase):
-    def test_no_name_of_a_release_is_gone(self):
+    def test_no_name_of_the_last_release_is_gone(self):
         today = public_names()
-        # `tollkeeper.Answer(...)` and `tollkeeper.Refused(...)` also make these subclasses.
-        for kind in (tollkeeper.old_names.Answer, tollkeeper.old_names.Refused):
-            today.update(members(f"tollkeeper.{kind.__name__}", kind))
-        # `read` passes on any arguments. `test_old_names.py` calls it in both ways.
-        today.update(["tollkeeper.Answer.read(r, flags, handle)", "tollkeeper.Answer.read(reader, handle)"])
-        today.add("tollkeeper.answers.Answer.read(reader, handle)")
-        releases = sorted(Path(__file__).parent.glob("names/*.txt"))
-        self.assertGreaterEqual(len(releases), 2)
-        for release in releases:
-            gone = [line for line in release.read_text("utf-8").splitlines() if not is_served(line, today)]
-            self.assertEqual(gone, [], release.name)
+        [release] = Path(__file__).parent.glob("names/*.txt")
+        gone = [line for line in release.read_text("utf-8").splitlines() if not is_served(line, today)]
+        self.assertEqual(gone, [])
 
 
 def is_served(line, today):

@@ -2,6 +2,7 @@
 
 import unittest
 from dataclasses import replace
+from dataclasses import replace
 from pathlib import Path
 
 from tollkeeper import BadAnswer, Code, Inline, Kind, Refused, Retry, State, requests
@@ -46,8 +47,8 @@ class Vectors(unittest.TestCase):
         self.same("session", requests.session())
         self.same("check", CHECK)
         self.same("check_once", CHECK, 12, 0.05)
-        self.same("check_may_forget_id", CHECK.first_try(), 12, 0.05)
-        self.same("reserve", RESERVE.first_try())
+        self.same("check_may_forget_id", replace(CHECK, flags=requests.MAY_FORGET_ID), 12, 0.05)
+        self.same("reserve", RESERVE)
         self.same("check_sparse", requests.check(MEDIA, {"path": "", "team": None, "x": "y"}, {}))
         full = requests.check(MEDIA, {**IMAGE, "request_id": b"req_1"}, {"requests": 5}, NUMBERS | RENDERED)
         self.same("check_full", full, deadline=0.05)

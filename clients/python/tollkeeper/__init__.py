@@ -3,21 +3,17 @@
 Use `Client` in threads, and `AsyncClient` in asyncio. Below them, `connection` is one socket.
 `asgi` and `wsgi` are the middleware, and `gate` is what both do with a request.
 `django` is the middleware for Django's settings. `routes` limits single routes of FastAPI, Flask and Django.
-`requests` and `answers` are the protocol of `SPEC.md`, without I/O. `old_names` serves programs
-that were written against the first client.
+`requests` and `answers` are the protocol of `SPEC.md`, without I/O.
 """
 
-from . import old_names
 from .answers import Answer, BadAnswer, Code, Error, Refused, Retry, State
 from .asgi import ASGIMiddleware
-from .blocking import Reservation
+from .blocking import Client, Reservation
 from .client import AsyncClient, AsyncReservation, Denied, Unavailable
 from .credentials import certificates
 from .gate import answer_of
 from .incoming import HTTPRequest
-from .old_names import *  # noqa: F403
-from .old_names import Client, Inline
-from .requests import Kind
+from .requests import Inline, Kind
 from .wsgi import WSGIMiddleware
 
 __all__ = [
@@ -42,4 +38,3 @@ __all__ = [
     "answer_of",
     "certificates",
 ]
-__all__ += old_names.__all__

@@ -10,9 +10,9 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from . import body, forks, paths
+from . import forks, paths
 from .answers import Answer
-from .body import BodyTooLarge, KeptMessages, size_of
+from .body import BodyTooLarge, KeptMessages, Message, Receive, size_of
 from .client import AsyncClient
 from .credentials import File
 from .gate import DELAYED_MAX, Check, Fields, Gate, HeldPermit, Servers, Tls, Verdict, WhenUnavailable, too_large
@@ -22,10 +22,7 @@ from .waits import Waiter
 
 # Read-ahead pauses once this many bytes are buffered for the application.
 READ_AHEAD_BYTES_MAX = 262_144
-MESSAGE_BYTES = body.MESSAGE_BYTES
 
-Message = body.Message
-Receive = body.Receive
 Send = Callable[[Message], Awaitable[None]]
 App = Callable[[Message, Receive, Send], Awaitable[None]]
 

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeGuard, TypeVar, cast
 
-from . import credentials, forks
+from . import forks
 from .addresses import Address
 from .answers import BadAnswer, Reader, Refused
 from .requests import ANSWER, ERROR, GOAWAY, HEADER, HELLO, WAIT, Request, RequestId, hello
@@ -29,8 +29,6 @@ CATCH_UP = 0.05
 T = TypeVar("T")
 Late = Callable[[bytes], None]
 
-certificates = credentials.certificates
-
 
 def is_untrusted(error: Exception | None) -> TypeGuard[ssl.SSLError]:
     """Whether this side has refused the server's certificate, or the server has sent an alert."""
@@ -46,9 +44,9 @@ def background(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
 
 
 class Connection(asyncio.Protocol):
-    """`open` makes a connection. The constructor can take over the socket of a pair of streams."""
+    """`open` makes a connection."""
 
-    def __init__(self, reader: asyncio.StreamReader | None = None, writer: asyncio.StreamWriter | None = None) -> None:
+    def __init__(self) -> None:
         self.takes_requests = True
         self.is_closed = False
         self.heard_at = 0.0
@@ -65,10 +63,6 @@ class Connection(asyncio.Protocol):
         # One timer serves all requests. It is set for the earliest of their deadlines.
         self._alarm: asyncio.TimerHandle | None = None
         self._alarm_at = self._closes_at = math.inf
-        self._writer = writer  # A writer that is dropped closes its socket.
-        if writer:
-            writer.transport.set_protocol(self)
-            self.connection_made(writer.transport)
 
     @staticmethod
     async def open(address: Address, tls: ssl.SSLContext | None, token: str | None, flags: int = 0) -> Connection:

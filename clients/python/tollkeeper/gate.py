@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from . import credentials, forks, paths, requests
+from . import forks, paths, requests
 from .answers import (
     FAILED_OPEN,
     LOCAL_POSITION,
@@ -34,14 +34,14 @@ from .answers import (
     Refused,
 )
 from .client import AsyncClient, Unavailable
-from .credentials import Credentials, File, certificates
+from .credentials import TOKEN_BYTES_MAX, Credentials, File, certificates
 from .incoming import HTTPRequest, add_parts, dots_as_text, is_from_untrusted_proxy, sendable_path
 from .log import PERIOD, UNDECIDED, Log
 from .requests import CAN_WAIT, Amounts, Attributes, Request
 from .switches import OFF, is_off, server_for_tests
 from .waits import Queued, Waiter
 
-NAME_BYTES_MAX, TOKEN_BYTES_MAX = 64, credentials.TOKEN_BYTES_MAX
+NAME_BYTES_MAX = 64
 # During an outage, the client of a new event loop probes the servers for this many seconds.
 GLANCE = 0.25
 RENEW_PAUSE_MIN, RENEW_PAUSE_MAX = 0.001, 3600.0

@@ -3,10 +3,8 @@
 import math
 import time
 
-from . import addresses
+from .addresses import Address
 from .connection import Connection
-
-Address = addresses.Address
 
 
 class Outage:

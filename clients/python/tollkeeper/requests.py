@@ -50,10 +50,6 @@ class Request(Generic[T]):
     def takes_id(self) -> bool:
         return self.op in (CHECK, CHECK_INLINE, SET, ADJUST, REPORT, RESERVE)
 
-    def first_try(self) -> "Request[T]":
-        """Lets the server answer a check from memory, and then ignore its request id."""
-        return replace(self, flags=self.flags | MAY_FORGET_ID) if self.op == CHECK else self
-
     def frame(
         self, call_id: int, once: RequestId | None = None, deadline: float | None = None, hints: int = 0
     ) -> bytes:

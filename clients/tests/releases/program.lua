@@ -1,4 +1,4 @@
--- A program that was written against the Lua clients from 4a8c29b on. `.ci/clients-of-release` runs it in nginx.
+-- A program that was written against the last release's Lua client. `.ci/clients-of-release` runs it in nginx.
 -- PORT is that of a server with policy.toml, and CUSTOMER is a name that has no counters yet.
 
 local tollkeeper = require "tollkeeper"

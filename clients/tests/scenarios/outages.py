@@ -100,7 +100,7 @@ def a_node_that_falls_silent_is_down_after_two_seconds_and_only_probed(stage):
 
 
 @scenario(client_only=True)
-def an_older_node_without_a_quorum_is_only_probed(stage):
+def a_node_without_a_quorum_or_local_fallback_is_only_probed(stage):
     """Its answers would take long, and count nothing."""
     proxy = Proxy(stage.server())
     proxy.on_answer = lambda frame: frame[:24] + bytes(8) + frame[32:] if ops(frame) == [ANSWER | HELLO] else frame

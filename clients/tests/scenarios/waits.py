@@ -353,7 +353,7 @@ def a_waiter_is_denied_if_its_resumed_check_gets_no_decision(stage: Stage) -> No
 
         proxy.on_request = handle_request
 
-    # An older server does not know RESUMED.
+    # The server fails open, or returns an error that a retry would not fix.
     for how in (failed_open, lambda frame: error(frame, UNSUPPORTED_FLAG)):
         app.until_decided()
         user = new_user()

@@ -65,8 +65,8 @@
 {{- end }}
 
 {{- /*
-The values that the chart of 0.2.0 lacked, as YAML. `--reuse-values` takes the defaults of the installed
-chart, so these may be missing.
+The values that an installation may lack, with their defaults, as YAML. `--reuse-values` carries the defaults of
+the first installed chart through all upgrades.
 */ -}}
 {{- define "tollkeeper.values" -}}
 {{- $name := include "tollkeeper.name" . -}}
@@ -197,7 +197,7 @@ securityContext:
 {{- /*
 The pod of a job. It takes `root`, the chart's context, and `args`. `volumes` is a dictionary of volume
 sources, each of which is mounted at /NAME. With `besideFirstPod`, it runs on that pod's machine.
-`env` is a dictionary of environment variables, for options that the 0.3.0 image would reject as arguments.
+`env` is a dictionary of environment variables.
 */ -}}
 {{- define "tollkeeper.jobPod" -}}
 {{- $name := include "tollkeeper.name" .root -}}

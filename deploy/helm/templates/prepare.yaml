@@ -13,10 +13,6 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation
 data:
   {{- include "tollkeeper.config" . | nindent 2 }}
-  {{- if not $attempt.isInstall }}
-  # The install job of chart 0.3.0 checks this key when a rollback without hooks recreates that job.
-  installed-before: ""
-  {{- end }}
 ---
 # A rollback to the first revision recreates the install job, but leaves this ConfigMap as the last
 # upgrade wrote it, so `installed-before` prevents that job from creating a cluster.

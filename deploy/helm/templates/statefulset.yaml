@@ -52,7 +52,6 @@ spec:
         # Commands in `kubectl exec` use this too.
         - {name: TOLLKEEPER_TLS, value: /tls{{ if eq $values.source "pods" }}/$(POD){{ end }}}
         {{- if and $isCluster $initBy }}
-        # An environment variable, because images before 0.4.0 would reject the argument.
         - {name: TOLLKEEPER_INIT_BY, value: {{ quote $initBy }}}
         {{- end }}
         {{- with and $isCluster (include "tollkeeper.leaderPriorities" .) }}

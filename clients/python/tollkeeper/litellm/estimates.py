@@ -155,11 +155,6 @@ def _with_group_aliases(groups: set[str]) -> frozenset[str]:
     return frozenset(groups | {alias for alias in _group_aliases() if groups & routed_names(alias)})
 
 
-def estimate(model: str, data: Data, call_type: str, team: str | None = None) -> Usage:
-    """Return the maximum expected usage of a call across all deployments of `model`."""
-    return next(iter(candidates(model, data, call_type, team).values()))
-
-
 def candidates(model: str, data: Data, call_type: str, team: str | None) -> dict[int, Usage]:
     """Return the call's estimate for each usable default of reasoning models, starting with the largest default.
 

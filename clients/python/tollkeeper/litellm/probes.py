@@ -172,7 +172,7 @@ async def _own_limits(client: AsyncClient, api: str, attributes: Attributes, met
     try:
         usage = await client.usage(api, attributes)
     except Refused as refused:
-        if refused.code not in (Code.UNSUPPORTED_OP, Code.BAD_ATTRIBUTE):
+        if refused.code != Code.BAD_ATTRIBUTE:
             raise
         return set()
     return _names([limit["name"] for limit in usage["limits"] if limit["meter"] in meters])
