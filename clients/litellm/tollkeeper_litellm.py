@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any
 from urllib.parse import parse_qs
 
 import tollkeeper
@@ -29,15 +28,14 @@ from tollkeeper.litellm.usage import PARTS, Data, Usage, member
 API = os.environ.get("TOLLKEEPER_API", "litellm")
 LEASE = float(os.environ.get("TOLLKEEPER_LEASE", 1800))
 SENDS_PARTS = os.environ.get("TOLLKEEPER_TOKEN_PARTS") == "1"
-TESTED_LITELLM = ("1.108", "1.116")
+TESTED_LITELLM = "1.117"
 
 
 class Limiter(CustomLogger):
     def __init__(self) -> None:
         super().__init__()
-        if (found := version("litellm")).rpartition(".")[0] not in TESTED_LITELLM:
-            tested = " and ".join(TESTED_LITELLM)
-            log.warning("the adapter is tested with LiteLLM %s, and may bill wrongly with %s", tested, found)
+        if (found := version("litellm")).rpartition(".")[0] != TESTED_LITELLM:
+            log.warning("the adapter is tested with LiteLLM %s, and may bill wrongly with %s", TESTED_LITELLM, found)
         tls, token_file = os.environ.get("TOLLKEEPER_TLS"), os.environ.get("TOLLKEEPER_TOKEN_FILE")
         self._client = tollkeeper.AsyncClient(
             os.environ.get("TOLLKEEPER_SERVER", "127.0.0.1:7440"),
@@ -382,7 +380,7 @@ def refusal(message: str, kind: str, status: int, headers: dict[str, str] | None
     error = ProxyException(message, kind, None, status, headers)
     error.status_code = status
     # Without this mark, one caller's denied fallback would put the deployment into cooldown for all callers.
-    # The function has another purpose, but is the only such mark in both tested versions. Other versions may lack it.
+    # The function has another purpose, but is the only such mark in the tested version. Later versions may lack it.
     if mark := getattr(cooldown_handlers, "mark_advisor_orchestration_failure", None):
         mark(error)
     if exchange := gate.exchanges.get():

@@ -1,7 +1,5 @@
 """Runs the binary for PGO training, and verifies that each of its processes writes a profile."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import random

@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from importlib import import_module
 
 import httpx
+from fastapi.routing import iter_route_contexts
 from provider import CACHED, INPUT, LENGTHS, OUTPUT, totals
 from proxy import CLIENTS, OFFLINE, POLICY, Proxy, until
 from websockets.sync.client import connect
@@ -224,20 +225,17 @@ class ByDefault(Calls):
                 self.send(request)
                 self.assert_charged_as_served()
 
-    def test_speech_at_an_own_price_costs_its_characters_and_any_reported_tokens(self):
+    def test_speech_at_an_own_price_costs_its_characters_and_its_reported_tokens(self):
         with self.kind("speech"):
             self.send(post("/v1/audio/speech", model="priced-voice", input="hello", voice="alloy"))
-            reports_tokens = "stream_format" in self.provider.bodies[0]
-            tokens = {"input": INPUT, "output": OUTPUT, "tokens": INPUT + OUTPUT} if reports_tokens else {}
+            tokens = {"input": INPUT, "output": OUTPUT, "tokens": INPUT + OUTPUT}
             self.assertEqual(self.charged(), {**self.provider.totals(), **tokens, "requests": 1})
 
     def test_a_stream_reports_its_usage_whichever_deployment_serves_it(self):
         for api in (chat, completion):
             for request in (api("mixed", stream=True), api("claude-down", stream=True, fallbacks=["gpt"])):
                 with self.kind(request):
-                    # LiteLLM 1.108 leaves the usage in the last event of every completion.
-                    unwanted = r'"choices": ?\[\]' if api is completion else '"usage"'
-                    self.assertNotRegex(self.send(request).text, unwanted)
+                    self.assertNotIn('"usage"', self.send(request).text)
                     self.assert_charged_as_served()
 
     def test_a_caller_cannot_hide_the_usage(self):
@@ -365,11 +363,11 @@ class ByDefault(Calls):
                     self.assert_warned("costs its estimate")
 
     def test_it_warns_of_a_lost_context_and_charges_the_estimate(self):
-        # After a late loss, LiteLLM 1.116 still has the response's usage.
-        for when, outputs in (("early", [100]), ("late", [100, OUTPUT])):
+        # After a late loss, LiteLLM still has the response's usage.
+        for when, output in (("early", 100), ("late", OUTPUT)):
             with self.kind(when):
                 self.send(chat(messages=showing(type="text", text=f"lose it {when}"), max_tokens=100))
-                self.assertIn(self.charged()["output"], outputs)
+                self.assertEqual(self.charged()["output"], output)
                 self.assert_warned("lost its context")
 
     def test_it_warns_of_a_loop_and_stops_it(self):
@@ -833,7 +831,7 @@ class Catalog(unittest.TestCase):
     def test_it_has_each_route(self):
         from litellm.proxy._lazy_features import LAZY_FEATURES
         from litellm.proxy.proxy_server import app
-        from tollkeeper.litellm import catalog, gate
+        from tollkeeper.litellm import catalog
 
         for feature in LAZY_FEATURES:
             feature.register_fn(app, import_module(feature.module_path))
@@ -842,6 +840,6 @@ class Catalog(unittest.TestCase):
         def teleport():
             pass
 
-        kinds = [catalog.kind_of_route(route) for route in gate.routes(app.router)]
+        kinds = [catalog.kind_of_route(route) for route in iter_route_contexts(app.router.routes)]
         self.assertEqual([kind for kind in kinds if ":" in kind], ["route:teleport"])
         print(f"{len(kinds) - 1} routes", file=sys.stderr)

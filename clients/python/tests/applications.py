@@ -56,7 +56,7 @@ def call(body):
         return {"allowed": False, "granted": {}}
     except tollkeeper.Unavailable:
         return {"error": "unavailable"}
-    except (tollkeeper.Refused, ValueError):
+    except tollkeeper.Refused, ValueError:
         return {"error": "refused"}
     return {
         "allowed": answer.allowed,

@@ -21,7 +21,7 @@ def functions(owner, name):
     function = inspect.unwrap(getattr(owner, name))
     try:
         tree = ast.parse(Path(inspect.getsourcefile(function)).read_text("utf-8"))
-    except (OSError, TypeError):
+    except OSError, TypeError:
         tree = ast.Module([], [])
     for part in function.__qualname__.split(".")[:-1]:
         tree = next((node for node in tree.body if getattr(node, "name", "") == part), ast.Module([], []))
@@ -61,7 +61,7 @@ def names_in(module):
     """What `from tollkeeper import *` gives, or what a submodule defines."""
     tree = ast.parse(inspect.getsource(module))
     imports = [node for node in tree.body if isinstance(node, ast.Import | ast.ImportFrom)]
-    imported = {alias.name for node in imports for alias in node.names}
+    imported = {alias.name.partition(".")[0] for node in imports for alias in node.names}
     for name in getattr(module, "__all__", vars(module).keys() - imported):
         path, value = f"{module.__name__}.{name}", getattr(module, name)
         if name.startswith("_"):

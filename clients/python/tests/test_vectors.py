@@ -2,7 +2,6 @@
 
 import unittest
 from dataclasses import replace
-from dataclasses import replace
 from pathlib import Path
 
 from tollkeeper import BadAnswer, Code, Inline, Kind, Refused, Retry, State, requests

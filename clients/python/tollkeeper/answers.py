@@ -1,7 +1,5 @@
 """What the server answers, and how it is read. No I/O. Durations are in seconds."""
 
-from __future__ import annotations
-
 import functools
 import struct
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Rate-limiting middleware for ASGI applications, such as FastAPI, Starlette and Django."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -1,7 +1,5 @@
 """The client for threads. It runs an `AsyncClient` in a thread of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Request body buffering, so that the `attributes` and `costs` callbacks can read a body without consuming it."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any

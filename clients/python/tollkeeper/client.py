@@ -1,7 +1,5 @@
 """The client for asyncio. It connects, prepares handles, and sends requests again if need be."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -660,7 +658,7 @@ class AsyncClient:
         async def run() -> Exception | None:
             try:
                 await work()
-            except asyncio.TimeoutError:
+            except TimeoutError:
                 return TimeoutError("no answer came")
             except (OSError, ValueError, Error) as error:
                 return error
@@ -725,7 +723,7 @@ class AsyncClient:
         opening = Connection.open(address, tls, token, _HELLO_FLAGS)
         try:
             connection = await asyncio.wait_for(opening, patience)
-        except (OSError, Error, asyncio.TimeoutError):
+        except (OSError, Error):
             self._outage.forget(address)
             raise
         self._connections[:] = [each for each in self._connections if not each.is_closed] + [connection]

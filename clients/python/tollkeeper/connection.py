@@ -1,7 +1,5 @@
 """One socket, which many requests share. It never sends a request again."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

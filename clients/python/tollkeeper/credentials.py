@@ -1,7 +1,5 @@
 """TLS certificates and tokens. Their files are reloaded for each connection, to support credential rotation."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import weakref

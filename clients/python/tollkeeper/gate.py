@@ -1,7 +1,5 @@
 """Request handling shared by the ASGI and WSGI middleware. Calls to the server run on a client's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -55,7 +53,7 @@ Fields = list[tuple[bytes, bytes]]
 Servers = str | Sequence[str]
 Tls = ssl.SSLContext | str | os.PathLike[str] | None
 WhenUnavailable = Literal["allow", "deny"]
-OnWait = Callable[["Waiter[Verdict]"], object] | None
+type OnWait = Callable[[Waiter[Verdict]], object] | None
 
 _CALLER_IS_WRONG = (Code.BAD_ATTRIBUTE, Code.BAD_COST, Code.TOO_LARGE)
 # The key under which a request's checks are stored in the ASGI scope or WSGI environ.
@@ -389,7 +387,7 @@ class Gate:
         """Return whether the server confirms that no limit or rule in the policy matches the request."""
         try:
             return (await self._peek(client, scope, attributes)).unmatched
-        except (Error, ValueError, TypeError):
+        except Error, ValueError, TypeError:
             return False  # The check will hit the same error, or be rejected because of its path.
 
     async def _choose_path(

@@ -1,7 +1,5 @@
 """Support for gevent, where the client's background thread is a greenlet in the application's thread."""
 
-from __future__ import annotations
-
 import asyncio
 import select
 import sys
@@ -37,10 +35,7 @@ def hide_loop() -> None:
 
 
 def _swap_running(loop: Any, task: Any) -> tuple[Any, Any]:
-    """Set the thread's running loop and current task, and return the previous pair.
-
-    Since Python 3.14, the current task is also per-thread state.
-    """
+    """Set the thread's running loop and current task, and return the previous pair. Both are per-thread state."""
     old_loop = asyncio._get_running_loop()
     if old_task := old_loop and asyncio.current_task(old_loop):
         asyncio._leave_task(old_loop, old_task)

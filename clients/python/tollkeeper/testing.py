@@ -1,7 +1,5 @@
 """A real Tollkeeper server for application tests. See docs/guides/testing.md in the manual for examples."""
 
-from __future__ import annotations
-
 import atexit
 import http.client
 import importlib
@@ -15,7 +13,7 @@ import tempfile
 import threading
 from contextlib import closing
 from datetime import timedelta
-from typing import Any
+from typing import Any, Self
 
 from .switches import TEST_SERVER
 
@@ -89,7 +87,7 @@ class Server:
         if os.environ.get(TEST_SERVER) == self.address:
             os.environ[TEST_SERVER] = self._outer
 
-    def __enter__(self) -> Server:  # noqa: PYI034, `Self` needs Python 3.11.
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:

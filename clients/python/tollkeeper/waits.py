@@ -4,13 +4,11 @@ The server responds promptly to every CHECK, so a check that waits consists of s
 WAIT requests keep the check in the server's queue. They bypass the client's limit of requests in flight.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any
 
 from . import forks, requests
 from .answers import BadAnswer, Error, Handle, Refused
@@ -18,8 +16,8 @@ from .connection import Connection
 from .log import UNDECIDED
 from .requests import RESUMED, Request
 
-if TYPE_CHECKING:
-    from .client import AsyncClient, _Tries
+# Only annotations use these, and `client` imports this module.
+lazy from .client import AsyncClient, _Tries
 
 # The server ends a wait after the limit's `delay`, which is at most 10 minutes.
 WAIT_SECONDS_MAX = 660.0
@@ -27,8 +25,6 @@ WAIT_SECONDS_MAX = 660.0
 ATTEMPT_INTERVAL_MIN = 0.01
 
 _TICKET_BYTES = 8
-
-T = TypeVar("T")
 
 
 class Queued(Exception):
@@ -45,7 +41,7 @@ class Queued(Exception):
         self.connection.send_and_forget(requests.wait(self.ticket, 0))
 
 
-class Waiter(Generic[T]):
+class Waiter[T]:
     """A check from its first provisional denial until its decision. Use it only on the client's event loop."""
 
     def __init__(self, client: AsyncClient, api: str, request: Callable[[Handle], Request[T]], queued: Queued) -> None:
@@ -132,5 +128,5 @@ class Waiter(Generic[T]):
             except (TimeoutError, BadAnswer) as error:
                 self._client._retire_unless_slow(connection, sent_at, error)
                 return
-            except (OSError, Refused):
+            except OSError, Refused:
                 return

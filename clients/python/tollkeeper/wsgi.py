@@ -1,7 +1,5 @@
 """Rate-limiting middleware for WSGI applications, such as Flask and Django."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

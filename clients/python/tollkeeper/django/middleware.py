@@ -3,8 +3,6 @@
 The middleware also applies to requests from Django's test clients. See the package's README for an example.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

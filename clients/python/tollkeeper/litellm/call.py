@@ -4,8 +4,6 @@ LiteLLM makes a separate attempt for each retry and fallback. The usage of a non
 attempt returns. The usage of a stream arrives later, in LiteLLM's log of the call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -180,9 +178,8 @@ class Bill:
         if hasattr(response, "__aiter__") or not self._end_attempt(call_type):
             return
 
-        logging_object = params["litellm_logging_obj"]
-        price = getattr(logging_object, "response_cost_calculator", None) or logging_object._response_cost_calculator
-        used = usage.of_response(response, price(result=response) or 0)
+        dollars = params["litellm_logging_obj"].response_cost_calculator(result=response)
+        used = usage.of_response(response, dollars or 0)
 
         # LiteLLM does not count spaces, and ignores the per-character price for some models.
         per_character = self._deployment.info.get("input_cost_per_character")
@@ -305,7 +302,7 @@ class Bill:
 
     async def _await_log(self) -> None:
         """Wait for LiteLLM's background log. A failed call is logged only if its stream completed."""
-        with contextlib.suppress(asyncio.TimeoutError):
+        with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._has_log.wait(), FAILED_LOG_WAIT_MAX if self.failure else LOG_WAIT_MAX)
 
     def _unlogged(self, text: str) -> Usage | None:

@@ -44,7 +44,7 @@ class Deployment:
     info: Data
 
     @classmethod
-    def of(cls, params: Data, model_info: Data | None) -> "Deployment":
+    def of(cls, params: Data, model_info: Data | None) -> Deployment:
         """Build a deployment. Prices in `params` override `model_info`, which overrides LiteLLM's price list."""
         own = {name: value for name, value in (model_info or {}).items() if value is not None}
         prices = {name: value for name, value in params.items() if "_cost_" in name and value is not None}

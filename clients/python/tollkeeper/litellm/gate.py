@@ -4,14 +4,14 @@ LiteLLM's hooks are not sufficient: some routes call no hook, and no hook runs a
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Any
 
-from fastapi import routing
 from fastapi.responses import JSONResponse
+from fastapi.routing import iter_route_contexts
 
 from . import catalog, upstream
 from .call import Bill, log
@@ -50,7 +50,7 @@ class Exchange:
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     key: Any = None  # Set once LiteLLM has authorized the caller.
     # Checks an unmetered route that is about to respond and has not been checked yet.
-    late_check: "Check | None" = None
+    late_check: Check | None = None
     rejection: Rejection | None = None
 
     def sent_fields(self, data: Data) -> Data:
@@ -156,7 +156,7 @@ class Gate:
             probes.append(scope | {"method": "GET"})
 
         for probe in probes:
-            for route in routes(self._router):
+            for route in iter_route_contexts(self._router.routes):
                 match, _ = route.matches(probe)
                 if match.name == "FULL":
                     return catalog.kind_of_route(route)
@@ -172,13 +172,6 @@ def install(router: Any, late_check: Check | None = None) -> None:
     if not isinstance(router.middleware_stack, Gate):
         router.middleware_stack = Gate(router, late_check)
         upstream.watch(_begin_reply)
-
-
-def routes(router: Any) -> Iterable[Any]:
-    """Return the routes of `router`, including nested routes."""
-    # Older FastAPI versions store the routes in a flat list.
-    flatten: Callable[[Any], Iterable[Any]] = getattr(routing, "iter_route_contexts", iter)
-    return flatten(router.routes)
 
 
 def _begin_reply() -> upstream.Reply | None:

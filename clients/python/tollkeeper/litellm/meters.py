@@ -3,7 +3,6 @@
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TypeVar
 
 from ..answers import Code, Error, Handle, Refused, Retry
 from ..client import AsyncClient, AsyncReservation, _LayoutChanged
@@ -15,8 +14,6 @@ from .usage import PARTS, TOTALS, USAGE_METERS, Usage
 
 # The maximum number of attempts to decide a call. Each concurrent policy change causes a retry.
 ATTEMPTS_MAX = 4
-
-T = TypeVar("T")
 
 
 class UnknownMeters(Exception):
@@ -70,7 +67,7 @@ class Meters:
             return True
         return answer.retry != Retry.NEVER
 
-    async def _with_current_handle(self, decide: Callable[[Handle], Awaitable[T]]) -> T:
+    async def _with_current_handle[T](self, decide: Callable[[Handle], Awaitable[T]]) -> T:
         """Run `decide`, and retry if the handle was stale, because costs and rejections depend on the handle."""
         if self.api not in self.client._handles:
             await self._refresh_handle()
@@ -80,7 +77,7 @@ class Meters:
                 return await decide(handle)
             except _LayoutChanged:
                 continue
-            except (catalog.Unmeterable, MisnamedSum, UnknownMeters):
+            except catalog.Unmeterable, MisnamedSum, UnknownMeters:
                 # The handle may be stale, because cached results and forbidden peeks do not validate the handle.
                 with suppress(Error):
                     await self._refresh_handle()

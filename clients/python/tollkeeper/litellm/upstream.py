@@ -7,7 +7,6 @@ provider.
 import importlib
 import re
 from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -72,10 +71,8 @@ def watch(begin_reply: Callable[[], Reply | None]) -> None:
 
 def _disable_native_transport() -> None:
     """Make LiteLLM send Anthropic messages with `httpx`, because its HTTP client in Rust cannot be observed."""
-    # Earlier versions of LiteLLM always use `httpx`.
-    with suppress(ModuleNotFoundError):
-        transport: Any = importlib.import_module("litellm.rust_bridge.host.http_transport")
-        transport.sends_through_python = lambda *_, **__: True
+    transport: Any = importlib.import_module("litellm.rust_bridge.host.http_transport")
+    transport.sends_through_python = lambda *_, **__: True
 
 
 def _read_along(response: Any, reply: Reply) -> None:

@@ -1,7 +1,5 @@
 """Model usage, and its conversion to meter amounts."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

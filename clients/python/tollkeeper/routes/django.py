@@ -1,7 +1,5 @@
 """A decorator that rate-limits individual Django views. See the package's README for an example."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import functools

@@ -1,7 +1,5 @@
 """A decorator that rate-limits individual Flask views. See the package's README for an example."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any
