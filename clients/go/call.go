@@ -316,10 +316,8 @@ func (c *Client) probe(outage context.Context, node int, up chan<- int) {
 
 // sleep waits for duration, and returns false if ctx is done first.
 func sleep(ctx context.Context, duration time.Duration) bool {
-	timer := time.NewTimer(duration)
-	defer timer.Stop()
 	select {
-	case <-timer.C:
+	case <-time.After(duration):
 		return true
 	case <-ctx.Done():
 		return false

@@ -73,7 +73,7 @@ func (c *Client) lookForProxy(r *http.Request, ip string) {
 // handBack copies changes that inner handlers made to r back to the original request. Outer metrics
 // middleware reads the matched pattern, and net/http needs the form to delete its temporary files.
 func handBack(r, original *http.Request) {
-	if pattern(r) != pattern(original) || r.MultipartForm != original.MultipartForm || len(r.Form) != len(original.Form) {
+	if r.Pattern != original.Pattern || r.MultipartForm != original.MultipartForm || len(r.Form) != len(original.Form) {
 		*original = *r.WithContext(original.Context())
 	}
 }

@@ -167,7 +167,7 @@ func (c *Client) Close() error {
 // setting. With [ErrBadRequest] or [ErrRefused], the decision is a denial with status 400 or 500
 // respectively. If ctx is cancelled, the decision is a denial and nothing is logged.
 func (c *Client) Check(ctx context.Context, attributes Attributes, costs Costs, options ...Option) (Decision, error) {
-	q := question{op: opCheck, flags: flagsOf(options), attributes: attributes, Estimate: Estimate{Costs: costs}}
+	q := question{op: opCheck, flags: flagsOf(options), attributes: attributes, Costs: costs}
 	d, err := c.decide(ctx, q)
 	if d.waiter != nil {
 		return c.awaitPermit(ctx, q, d)
@@ -177,7 +177,7 @@ func (c *Client) Check(ctx context.Context, attributes Attributes, costs Costs, 
 
 // Peek is like [Client.Check], but does not charge any limit.
 func (c *Client) Peek(ctx context.Context, attributes Attributes, costs Costs, options ...Option) (Decision, error) {
-	return c.decide(ctx, question{op: opPeek, flags: flagsOf(options), attributes: attributes, Estimate: Estimate{Costs: costs}})
+	return c.decide(ctx, question{op: opPeek, flags: flagsOf(options), attributes: attributes, Costs: costs})
 }
 
 // Reserve is like [Client.Check], but reserves an estimate for a request whose actual costs are not
@@ -200,7 +200,7 @@ func (c *Client) Reset(ctx context.Context, attributes Attributes, limit string)
 }
 
 func (c *Client) report(k *call, attributes Attributes, costs Costs) error {
-	return c.amend(k, question{op: opReport, attributes: attributes, Estimate: Estimate{Costs: costs}})
+	return c.amend(k, question{op: opReport, attributes: attributes, Costs: costs})
 }
 
 func (c *Client) amend(k *call, q question) error {

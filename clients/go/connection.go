@@ -268,12 +268,12 @@ func (c *connection) end(why error) {
 
 // classify wraps a connection error in ErrRefused or ErrUnavailable.
 func classify(err error) error {
-	var untrusted *tls.CertificateVerificationError
-	var alert *net.OpError
+	_, isUntrusted := errors.AsType[*tls.CertificateVerificationError](err)
+	alert, isOpError := errors.AsType[*net.OpError](err)
 	switch {
 	case errors.Is(err, ErrRefused), errors.Is(err, ErrUnavailable):
 		return err
-	case errors.As(err, &untrusted), errors.As(err, &alert) && alert.Op == "remote error":
+	case isUntrusted, isOpError && alert.Op == "remote error":
 		return fmt.Errorf("%w: %w", ErrRefused, err)
 	}
 	return fmt.Errorf("%w: %w", ErrUnavailable, err)

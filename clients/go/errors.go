@@ -78,8 +78,7 @@ func (e *ServerError) Unwrap() error {
 
 // codeOf returns the code of a [ServerError], or 0 for any other error.
 func codeOf(err error) uint16 {
-	var sent *ServerError
-	if errors.As(err, &sent) {
+	if sent, ok := errors.AsType[*ServerError](err); ok {
 		return sent.Code
 	}
 	return 0

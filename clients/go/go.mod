@@ -1,3 +1,3 @@
 module tollkeeper.example/tollkeeper.git/clients/go
 
-go 1.22
+go 1.27

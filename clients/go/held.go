@@ -5,6 +5,7 @@ package tollkeeper
 import (
 	"context"
 	"fmt"
+	"strings"
 	"sync/atomic"
 	"time"
 )
@@ -145,11 +146,12 @@ func (r *Reservation) describe(op uint16, meters []string, costs Costs) string {
 	if op == opCancel {
 		return fmt.Sprintf("cancel %x", r.ID)
 	}
-	text := fmt.Sprintf("settle %x", r.ID)
+	var text strings.Builder
+	fmt.Fprintf(&text, "settle %x", r.ID)
 	for _, meter := range meters {
-		text += fmt.Sprintf(" --cost %s=%d", meter, costs[meter])
+		fmt.Fprintf(&text, " --cost %s=%d", meter, costs[meter])
 	}
-	return text
+	return text.String()
 }
 
 func (r *Reservation) send(k *call, op uint16, e Estimate) (Receipt, error) {

@@ -96,11 +96,7 @@ func (c *Client) follow(from int, leader uint64) {
 	distances := make([]*distance, len(c.nodes))
 	var measuring sync.WaitGroup
 	for index, node := range c.nodes {
-		measuring.Add(1)
-		go func() {
-			defer measuring.Done()
-			distances[index] = c.measure(node.address)
-		}()
+		measuring.Go(func() { distances[index] = c.measure(node.address) })
 	}
 	measuring.Wait()
 	own := distances[from]

@@ -48,7 +48,7 @@ func (c *Client) Middleware(next http.Handler) http.Handler {
 		// The check ignores the request's context. Otherwise, an HTTP client could avoid being
 		// counted by half-closing its connection. On error, decide logs it and returns the fallback
 		// decision.
-		q := question{op: opCheck, flags: flagNumbers | uint16(c.takePlace()), attributes: attributes, request: r, Estimate: Estimate{Costs: costs}}
+		q := question{op: opCheck, flags: flagNumbers | uint16(c.takePlace()), attributes: attributes, request: r, Costs: costs}
 		q.hidesLimit = c.mayHideLimit(attributes, r)
 		d, err := c.decide(context.Background(), q)
 		var readingAhead <-chan *http.Request

@@ -117,11 +117,11 @@ func TestInvalidRequestsAreNotMade(t *testing.T) {
 	_, llm := handles(t)
 	path := func(path string) question { return question{attributes: Attributes{"path": path}} }
 	for _, q := range []question{
-		{Estimate: Estimate{Costs: Costs{"tokens": costMax + 1}}},
-		{Estimate: Estimate{Costs: Costs{"tokens": -1}}},
-		{op: opReserve, Estimate: Estimate{Lease: leaseMax + 1}},
-		{op: opReserve, Estimate: Estimate{Lease: time.Microsecond}},
-		{op: opReserve, Estimate: Estimate{AtLeast: Costs{"tokens": -1}}},
+		{Costs: Costs{"tokens": costMax + 1}},
+		{Costs: Costs{"tokens": -1}},
+		{op: opReserve, Lease: leaseMax + 1},
+		{op: opReserve, Lease: time.Microsecond},
+		{op: opReserve, AtLeast: Costs{"tokens": -1}},
 		{attributes: Attributes{"team": strings.Repeat("é", 513)}},
 		path(strings.Repeat("a", 1025)),
 	} {

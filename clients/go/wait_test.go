@@ -52,12 +52,11 @@ func TestResumedCheckHasTheLatestTicketAndANewSequence(t *testing.T) {
 }
 
 func TestWaitingCheckNeverFailsOpen(t *testing.T) {
-	const codeUnsupportedFlag = 0x0104
 	for name, fail := range map[string]func(*mock, *Client, received){
-		"older server": func(m *mock, _ *Client, wait received) {
+		"rejected attempt": func(m *mock, _ *Client, wait received) {
 			wait.ready(1)
 			check := m.expect(opCheck)
-			check.socket.Write(errorFrame(m.t, codeUnsupportedFlag).appendTo(nil, check.callID))
+			check.socket.Write(errorFrame(m.t, codeForbidden).appendTo(nil, check.callID))
 		},
 		"closed": func(_ *mock, c *Client, _ received) { c.Close() },
 		"open breaker": func(_ *mock, c *Client, wait received) {
