@@ -29,7 +29,6 @@ export const Code = {
   /** Not a protocol code: the client or the server does not trust its peer's certificate. */
   untrusted: -1,
   unsupportedVersion: 0x0102,
-  unsupportedOp: 0x0103,
   tooLarge: 0x0105,
   tooManyItems: 0x0106,
   unknownApi: 0x0108,

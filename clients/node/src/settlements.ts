@@ -49,9 +49,9 @@ export class Settlements {
 
   /** Waits until no settlement is pending, or until `timeoutMs` has elapsed. */
   async wait(timeoutMs: number): Promise<void> {
-    let timer: NodeJS.Timeout | undefined;
-    const timeout = new Promise((resolve) => (timer = setTimeout(resolve, timeoutMs)));
-    await Promise.race([this.sending, timeout]);
+    const timeout = Promise.withResolvers();
+    const timer = setTimeout(timeout.resolve, timeoutMs);
+    await Promise.race([this.sending, timeout.promise]);
     clearTimeout(timer);
   }
 
