@@ -27,7 +27,7 @@ public final class Shop {
     InetSocketAddress address = new InetSocketAddress("127.0.0.1", Integer.parseInt(arguments[0]));
     HttpServer server = HttpServer.create(address, 0);
     server.createContext("/", exchange -> serve(tollkeeper, exchange));
-    server.setExecutor(Executors.newFixedThreadPool(64));
+    server.setExecutor(Executors.newVirtualThreadPerTaskExecutor());
     server.start();
     System.out.println("listening " + server.getAddress().getPort());
   }

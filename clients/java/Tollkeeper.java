@@ -28,7 +28,7 @@ public final class Tollkeeper {
           .connectTimeout(TIMEOUT.dividedBy(4))
           .build();
   private final ScheduledThreadPoolExecutor renewals =
-      new ScheduledThreadPoolExecutor(4, Tollkeeper::daemon);
+      new ScheduledThreadPoolExecutor(4, Thread.ofPlatform().name("tollkeeper").daemon().factory());
   private final List<URI> nodes;
   private final String api;
   private final boolean allowWhenUnavailable;
@@ -132,12 +132,6 @@ public final class Tollkeeper {
     } catch (IOException error) {
       LOG.log(Level.WARNING, "tollkeeper did not take {0}: {1}", route, error);
     }
-  }
-
-  private static Thread daemon(Runnable work) {
-    Thread thread = new Thread(work, "tollkeeper");
-    thread.setDaemon(true);
-    return thread;
   }
 
   /** The decision for one request. Renews the request's permit, if any, until closed. */

@@ -26,11 +26,11 @@
   </modules>
 
   <properties>
-    <maven.compiler.release>17</maven.compiler.release>
+    <maven.compiler.release>25</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <junit.version>5.14.5</junit.version>
-    <!-- The modules are compiled against the oldest supported release of Spring Boot. -->
-    <spring-boot.version>3.5.16</spring-boot.version>
+    <junit.version>6.1.3</junit.version>
+    <!-- The same jars must run on Spring Boot 3.5. `.ci/long clients` checks that. -->
+    <spring-boot.version>4.2.1</spring-boot.version>
     <!-- The tests read the golden vectors from here, and run servers if TOLLKEEPER names the binary. -->
     <tollkeeper.vectors>${project.basedir}/../../../protocol/vectors</tollkeeper.vectors>
   </properties>
@@ -57,6 +57,27 @@
 
   <build>
     <plugins>
+      <plugin>
+        <artifactId>maven-enforcer-plugin</artifactId>
+        <version>3.8.0</version>
+        <executions>
+          <execution>
+            <goals>
+              <goal>enforce</goal>
+            </goals>
+            <configuration>
+              <rules>
+                <requireJavaVersion>
+                  <version>${maven.compiler.release}</version>
+                </requireJavaVersion>
+                <requireMavenVersion>
+                  <version>3.10</version>
+                </requireMavenVersion>
+              </rules>
+            </configuration>
+          </execution>
+        </executions>
+      </plugin>
       <plugin>
         <artifactId>maven-source-plugin</artifactId>
         <version>3.5.0</version>

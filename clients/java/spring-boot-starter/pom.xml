@@ -34,7 +34,7 @@
     <!-- The application chooses its web stack, and the version of Spring. -->
     <dependency>
       <groupId>org.springframework.boot</groupId>
-      <artifactId>spring-boot-starter-web</artifactId>
+      <artifactId>spring-boot-starter-webmvc</artifactId>
       <scope>provided</scope>
     </dependency>
     <dependency>
@@ -44,7 +44,23 @@
     </dependency>
     <dependency>
       <groupId>org.springframework.boot</groupId>
-      <artifactId>spring-boot-starter-actuator</artifactId>
+      <artifactId>spring-boot-health</artifactId>
+      <scope>provided</scope>
+    </dependency>
+    <!-- Through WebFlux alone these two have runtime scope, which the compiler does not see. -->
+    <dependency>
+      <groupId>io.netty</groupId>
+      <artifactId>netty-common</artifactId>
+      <scope>provided</scope>
+    </dependency>
+    <dependency>
+      <groupId>io.netty</groupId>
+      <artifactId>netty-transport</artifactId>
+      <scope>provided</scope>
+    </dependency>
+    <dependency>
+      <groupId>io.micrometer</groupId>
+      <artifactId>micrometer-core</artifactId>
       <scope>provided</scope>
     </dependency>
     <dependency>
@@ -52,11 +68,11 @@
       <artifactId>spring-security-web</artifactId>
       <scope>provided</scope>
     </dependency>
-    <!-- Spring Boot 4 has its health indicators in this module. -->
+    <!-- HealthConfigurations.Boot3 needs the health types of Spring Boot 3, which only this version has. -->
     <dependency>
       <groupId>org.springframework.boot</groupId>
-      <artifactId>spring-boot-health</artifactId>
-      <version>4.0.10</version>
+      <artifactId>spring-boot-actuator</artifactId>
+      <version>3.5.16</version>
       <scope>provided</scope>
       <exclusions>
         <exclusion>

@@ -33,7 +33,7 @@
     <dependency>
       <groupId>org.springframework.cloud</groupId>
       <artifactId>spring-cloud-starter-gateway-server-webflux</artifactId>
-      <version>4.3.0</version>
+      <version>5.1.1</version>
       <scope>provided</scope>
     </dependency>
 
@@ -47,13 +47,14 @@
     <dependency>
       <groupId>org.springframework.cloud</groupId>
       <artifactId>spring-cloud-starter-circuitbreaker-reactor-resilience4j</artifactId>
-      <version>3.3.0</version>
+      <version>5.1.0</version>
       <scope>test</scope>
     </dependency>
+    <!-- The compiler needs the types in RedisRateLimiter's signatures. Applications do not. -->
     <dependency>
       <groupId>org.springframework.boot</groupId>
       <artifactId>spring-boot-starter-data-redis-reactive</artifactId>
-      <scope>test</scope>
+      <scope>provided</scope>
     </dependency>
   </dependencies>
 </project>

@@ -7,10 +7,16 @@ work=${CLIENTS_WORK:?set CLIENTS_WORK to a directory for tools and builds}/java
 mkdir -p "$work"
 work=$(cd "$work" && pwd)
 
-if ! command -v mvn >/dev/null || ! javac --release 25 --version &>/dev/null; then
-    echo "Maven, or a JDK of version 25 or later, is missing" >&2
+if ! command -v mvn >/dev/null || ! javac --release 25 --version &>/dev/null ||
+    ! { echo 3.10 && mvn --batch-mode --quiet --version; } | sort --version-sort --check=quiet; then
+    echo "JDK 25 or later, or Maven 3.10 or later, is missing" >&2
     exit 77
 fi
+
+# The options that select the Spring Boot of the test projects.
+boot=()
+# shellcheck disable=SC2034 # The scripts that source this file use it.
+[[ ${SPRING_BOOT:-4} == 4 ]] || boot=(--activate-profiles "spring-boot-$SPRING_BOOT")
 
 # maven ARGUMENT...: runs Maven, and exits with 77 if a download fails.
 maven() {

@@ -20,21 +20,17 @@
     <maven.compiler.parameters>true</maven.compiler.parameters>
     <maven.test.skip>true</maven.test.skip>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
+    <spring-boot.version>4.2.1</spring-boot.version>
+    <gateway.version>5.1.1</gateway.version>
   </properties>
 
   <profiles>
+    <!-- The modules also support Spring Boot 3.5. -->
     <profile>
       <id>spring-boot-3</id>
       <properties>
         <spring-boot.version>3.5.16</spring-boot.version>
-        <gateway.version>4.3.0</gateway.version>
-      </properties>
-    </profile>
-    <profile>
-      <id>spring-boot-4</id>
-      <properties>
-        <spring-boot.version>4.2.1</spring-boot.version>
-        <gateway.version>5.1.1</gateway.version>
+        <gateway.version>4.3.5</gateway.version>
       </properties>
     </profile>
   </profiles>
@@ -56,6 +52,7 @@
       <groupId>org.springframework.boot</groupId>
       <artifactId>spring-boot-starter-actuator</artifactId>
     </dependency>
+    <!-- Jackson 3 needs newer annotations than Spring Boot 3.5 selects. -->
     <dependency>
       <groupId>com.fasterxml.jackson.core</groupId>
       <artifactId>jackson-databind</artifactId>

@@ -53,7 +53,7 @@ final class Cluster {
     listener = settings.listener();
     executor = settings.executor();
     nodes = settings.servers().stream().map(address -> new Node(this, address)).toList();
-    current = nodes.get(0);
+    current = nodes.getFirst();
     leaderSearch = new LeaderSearch(this, settings.prefersLeader() && nodes.size() > 1);
   }
 
@@ -70,7 +70,7 @@ final class Cluster {
   }
 
   <T> T await(CompletableFuture<T> call) {
-    return await(call, unused -> {});
+    return await(call, _ -> {});
   }
 
   <T> T await(CompletableFuture<T> call, Consumer<T> discard) {
@@ -82,7 +82,7 @@ final class Cluster {
   }
 
   <T> CompletableFuture<T> publish(CompletableFuture<T> call) {
-    return publish(call, unused -> {});
+    return publish(call, _ -> {});
   }
 
   <T> CompletableFuture<T> publish(CompletableFuture<T> call, Consumer<T> discard) {

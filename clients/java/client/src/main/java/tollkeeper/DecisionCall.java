@@ -127,7 +127,7 @@ final class DecisionCall extends CounterCall<Decision> {
     }
     // Wait for the key's last use, because a retry may return the same permit or reservation.
     result
-        .thenCompose(unused -> passesKeyOn() ? wait.result : result)
+        .thenCompose(_ -> passesKeyOn() ? wait.result : result)
         .whenComplete(
             (kept, failure) -> {
               if (kept == null || !Objects.equals(kept.leaseId(), late.leaseId())) {

@@ -40,7 +40,8 @@ final class EventLoop {
   }
 
   private final Selector selector;
-  private final Thread thread = new Thread(this::run, "tollkeeper-io");
+  private final Thread thread =
+      Thread.ofPlatform().name("tollkeeper-io").daemon().unstarted(this::run);
   private final Queue<Runnable> tasks = new ConcurrentLinkedQueue<>();
   private final AtomicBoolean needsWakeup = new AtomicBoolean();
   private final TreeSet<Timer> timers = new TreeSet<>();
@@ -54,7 +55,6 @@ final class EventLoop {
     } catch (IOException e) {
       throw new UncheckedIOException(e);
     }
-    thread.setDaemon(true);
     thread.start();
   }
 

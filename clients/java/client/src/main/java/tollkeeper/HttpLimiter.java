@@ -111,7 +111,7 @@ public final class HttpLimiter {
       Map<String, Long> costs,
       CompletionStage<?> ended) {
     PermitWait wait = new PermitWait(cluster);
-    ended.whenComplete((unused, failure) -> wait.cancel());
+    ended.whenComplete((_, _) -> wait.cancel());
     return wait.publish(start(request, attributes, costs, wait), Admission::close);
   }
 

@@ -174,6 +174,6 @@ final class LeaderSearch {
                 .filter(call -> call.op == Protocol.REPORT || call.op == Protocol.RELEASE)
                 .map(call -> call.result)
                 .toArray(CompletableFuture<?>[]::new))
-        .whenComplete((unused, failure) -> cluster.loop.execute(resume));
+        .whenComplete((_, _) -> cluster.loop.execute(resume));
   }
 }

@@ -33,7 +33,7 @@ final class Node {
           CONNECTOR_IDLE_SECONDS,
           TimeUnit.SECONDS,
           new ArrayBlockingQueue<>(CONNECTOR_TASKS_MAX),
-          Node::newConnectorThread,
+          Thread.ofPlatform().name("tollkeeper-connector").daemon().factory(),
           new ThreadPoolExecutor.DiscardOldestPolicy());
 
   /** The certificate or token error that ended the previous connection, or null. */
@@ -67,11 +67,5 @@ final class Node {
       cluster.loop.schedule(linger, () -> old.close(old.failure()));
     }
     return current;
-  }
-
-  private static Thread newConnectorThread(Runnable task) {
-    Thread thread = new Thread(task, "tollkeeper-connector");
-    thread.setDaemon(true);
-    return thread;
   }
 }

@@ -69,7 +69,7 @@ final class PermitWait {
   /** Returns a future for the application. If that future is cancelled, so is the wait. */
   <T> CompletableFuture<T> publish(CompletableFuture<T> check, Consumer<T> discard) {
     CompletableFuture<T> published = cluster.publish(check, discard);
-    published.whenComplete((unused, failure) -> cancel());
+    published.whenComplete((_, _) -> cancel());
     return published;
   }
 

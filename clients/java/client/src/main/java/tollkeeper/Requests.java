@@ -244,6 +244,6 @@ final class Requests {
       throw TollkeeperException.invalid(
           "the limit must be one of " + handle.limits() + ", but is \"" + limit + "\"");
     }
-    return handle.limits().indexOf(matches.get(0));
+    return handle.limits().indexOf(matches.getFirst());
   }
 }

@@ -105,7 +105,7 @@ final class Responses {
       int code = in.u16();
       long maximum = in.amount();
       if (code == IN_FLIGHT_CODE) {
-        inFlightMax = (int) Math.max(1, Math.min(maximum, Protocol.IN_FLIGHT_MAX));
+        inFlightMax = Math.clamp(maximum, 1, Protocol.IN_FLIGHT_MAX);
       }
     }
     return new Greeting(nodeId, instance, offersLocalFallback, inFlightMax);

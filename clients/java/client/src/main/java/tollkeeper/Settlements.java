@@ -3,7 +3,7 @@ package tollkeeper;
 import java.time.Duration;
 import java.util.LinkedHashSet;
 import java.util.List;
-import java.util.Set;
+import java.util.SequencedSet;
 import java.util.concurrent.CompletableFuture;
 
 /**
@@ -21,7 +21,7 @@ final class Settlements {
   record Settlement(Frame request, String command, long startedAt) {}
 
   private final Cluster cluster;
-  private final Set<Settlement> pending = new LinkedHashSet<>();
+  private final SequencedSet<Settlement> pending = new LinkedHashSet<>();
   private boolean isRetrying;
   private boolean isClosed;
 
@@ -92,9 +92,8 @@ final class Settlements {
       isRetrying = false;
       return null;
     }
-    Settlement first = pending.iterator().next();
-    pending.remove(first);
-    pending.add(first);
+    Settlement first = pending.getFirst();
+    pending.addLast(first);
     return first;
   }
 

@@ -58,7 +58,7 @@ public final class TollkeeperClient implements AutoCloseable {
     this.settings = settings;
     this.apis = apis;
     this.ownsConnections = ownsConnections;
-    api = name == null ? null : apis.computeIfAbsent(name, unused -> new Api(cluster, name));
+    api = name == null ? null : apis.computeIfAbsent(name, _ -> new Api(cluster, name));
     if (api != null && api.handle() == null && !settings.isOff()) {
       api.refresh();
     }

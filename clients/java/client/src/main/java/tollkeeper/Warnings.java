@@ -159,7 +159,7 @@ final class Warnings {
 
   private synchronized void count(Key key, String reason) {
     boolean isFirst = !tallies.containsKey(key);
-    Tally tally = tallies.computeIfAbsent(key, unused -> new Tally());
+    Tally tally = tallies.computeIfAbsent(key, _ -> new Tally());
     tally.count++;
     tally.reason = reason;
     if (isFirst) {

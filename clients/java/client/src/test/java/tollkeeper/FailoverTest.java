@@ -46,7 +46,7 @@ class FailoverTest {
 
   private TollkeeperClient.Builder startCluster() throws IOException {
     nodes = TestServer.cluster(directory, POLICY);
-    return nodes.get(0).client().servers(nodes.stream().map(TestServer::address).toList());
+    return nodes.getFirst().client().servers(nodes.stream().map(TestServer::address).toList());
   }
 
   @Test
@@ -84,7 +84,7 @@ class FailoverTest {
     try (TollkeeperClient client =
         startCluster().api("local").timeout(Duration.ofSeconds(4)).build()) {
       until("a check is decided", () -> client.check(request("/").build()).allowed());
-      nodes.get(0).kill();
+      nodes.getFirst().kill();
       nodes.get(1).kill();
       until("a node decides locally", () -> client.check(request("/").build()).local());
       Request request = request("/").build();
@@ -110,7 +110,7 @@ class FailoverTest {
       assertEquals(Availability.UNAVAILABLE, client.probe());
       nodes = List.of(TestServer.start(directory, host, POLICY));
       until("the circuit breaker closes", () -> client.check(request).allowed());
-      nodes.get(0).kill();
+      nodes.getFirst().kill();
       var failure = assertThrows(TollkeeperException.class, () -> client.check(request));
       assertEquals(Kind.UNAVAILABLE, failure.kind());
       assertFalse(client.allowsAfter(failure));

@@ -68,7 +68,7 @@ public final class TestServer implements AutoCloseable {
       nodes.add(new TestServer(directory, host, policy, List.of(flags.split(" "))));
       init.append(" --member ").append(id).append('=').append(host).append(":7442");
     }
-    until("the cluster exists", () -> nodes.get(0).admin(init.toString()) != null);
+    until("the cluster exists", () -> nodes.getFirst().admin(init.toString()) != null);
     nodes.forEach(TestServer::awaitReady);
     return nodes;
   }

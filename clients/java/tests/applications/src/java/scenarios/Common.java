@@ -75,7 +75,7 @@ final class Common {
 
   static Optional<Reply> captcha(String header, Decision decision) {
     return Optional.ofNullable(header)
-        .map(unused -> Reply.of(418, "text/plain", "captcha " + decision.binding().orElse("")));
+        .map(_ -> Reply.of(418, "text/plain", "captcha " + decision.binding().orElse("")));
   }
 
   static String show(Decision decision, String session, String authorization, String body) {

@@ -156,7 +156,7 @@ public class MvcApplication {
       })
   void respond(HttpServletRequest request, HttpServletResponse response)
       throws IOException, InterruptedException {
-    Thread.sleep(Common.millis(request.getHeader("X-Hold-Ms")).toMillis());
+    Thread.sleep(Common.millis(request.getHeader("X-Hold-Ms")));
     if (request.getHeader("X-Fail") != null) {
       throw new IllegalStateException("the application fails");
     }

@@ -88,6 +88,22 @@ class ReportingResponse extends HttpServletResponseWrapper {
   }
 
   @Override
+  public void sendRedirect(String location, int status) throws IOException {
+    sendRedirect(location, status, true);
+  }
+
+  @Override
+  public void sendRedirect(String location, boolean clearBuffer) throws IOException {
+    sendRedirect(location, SC_FOUND, clearBuffer);
+  }
+
+  @Override
+  public void sendRedirect(String location, int status, boolean clearBuffer) throws IOException {
+    report(status);
+    super.sendRedirect(location, status, clearBuffer);
+  }
+
+  @Override
   public void flushBuffer() throws IOException {
     beforeCommit();
     super.flushBuffer();

@@ -15,7 +15,6 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
 import java.util.TreeSet;
-import java.util.concurrent.TimeUnit;
 import java.util.function.BiConsumer;
 import tollkeeper.Admission;
 import tollkeeper.Decision;
@@ -123,8 +122,7 @@ public final class TollkeeperFilter implements Filter {
 
   private static void sleep(Admission admission) throws ServletException {
     try {
-      // Round up, because a sleep has a resolution of one millisecond.
-      TimeUnit.MILLISECONDS.sleep(admission.delay().plusNanos(999_999).toMillis());
+      Thread.sleep(admission.delay());
     } catch (InterruptedException e) {
       admission.close();
       Thread.currentThread().interrupt();

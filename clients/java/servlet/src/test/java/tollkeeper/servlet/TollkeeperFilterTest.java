@@ -126,11 +126,13 @@ class TollkeeperFilterTest {
 
   @Test
   void finalStatusIsReportedBeforeTheCallerSeesIt() throws InterruptedException {
-    for (String how : List.of("late", "error", "length", "flush")) {
+    for (String how : List.of("late", "error", "length", "flush", "redirect")) {
       assertEquals(401, get("/login?" + how, how).statusCode(), how);
       assertEquals(429, get("/login", how).statusCode(), how);
     }
-    assertEquals(List.of(true, true), List.of(DENIED_AT_COMMIT.take(), DENIED_AT_COMMIT.take()));
+    for (String how : List.of("length", "flush", "redirect")) {
+      assertEquals(true, DENIED_AT_COMMIT.take(), how);
+    }
   }
 
   @Test
@@ -169,7 +171,7 @@ class TollkeeperFilterTest {
           response.getWriter().write("wrong password");
           response.setStatus(401);
         }
-        case "length", "flush" -> commitEarly(request, response);
+        case "length", "flush", "redirect" -> commitEarly(request, response);
         default -> response.getWriter().write(request.getServletPath());
       }
     }
@@ -178,11 +180,13 @@ class TollkeeperFilterTest {
     private static void commitEarly(HttpServletRequest request, HttpServletResponse response)
         throws IOException {
       response.setStatus(401);
-      if (request.getQueryString().equals("length")) {
-        response.setContentLength(2);
-        response.getOutputStream().write(new byte[2]);
-      } else {
-        response.getWriter().flush();
+      switch (request.getQueryString()) {
+        case "length" -> {
+          response.setContentLength(2);
+          response.getOutputStream().write(new byte[2]);
+        }
+        case "redirect" -> response.sendRedirect("/app/login", 401);
+        default -> response.getWriter().flush();
       }
       String user = request.getHeader("X-User");
       Request login = Request.builder().route("GET", "/login").attribute("user", user).build();

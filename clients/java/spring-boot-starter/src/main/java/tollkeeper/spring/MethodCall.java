@@ -132,17 +132,16 @@ record MethodCall(
   /** The code that is loaded only if spring-web is present. */
   private static final class Web {
     static int declaredStatus(Object outcome, int fallback) {
-      if (outcome instanceof ResponseEntity<?> entity) {
-        return entity.getStatusCode().value();
-      }
-      if (outcome instanceof ErrorResponse known) {
-        return known.getStatusCode().value();
-      }
-      ResponseStatus declared =
-          outcome instanceof Throwable
-              ? AnnotatedElementUtils.findMergedAnnotation(outcome.getClass(), ResponseStatus.class)
-              : null;
-      return declared == null ? fallback : declared.code().value();
+      return switch (outcome) {
+        case ResponseEntity<?> entity -> entity.getStatusCode().value();
+        case ErrorResponse known -> known.getStatusCode().value();
+        case Throwable error -> {
+          ResponseStatus declared =
+              AnnotatedElementUtils.findMergedAnnotation(error.getClass(), ResponseStatus.class);
+          yield declared == null ? fallback : declared.code().value();
+        }
+        case null, default -> fallback;
+      };
     }
   }
 }

@@ -24,7 +24,7 @@ public final class RateLimitException extends RuntimeException {
   }
 
   RateLimitException(String method, Admission admission) {
-    this(method, admission.decision().orElse(null), admission.denial(unused -> Optional.empty()));
+    this(method, admission.decision().orElse(null), admission.denial(_ -> Optional.empty()));
   }
 
   private RateLimitException(String call, Decision decision, Reply reply) {

@@ -60,7 +60,7 @@ final class ReactiveCors {
             .concatMap(mapping -> mapping.getHandler(headersOnly));
     return Flux.defer(
             () -> securityFilters.apply(exchange).concatWith(Flux.fromIterable(filters.get())))
-        .concatMap(filter -> filter.filter(headersOnly, unused -> Mono.empty()))
+        .concatMap(filter -> filter.filter(headersOnly, _ -> Mono.empty()))
         .then(handlers.next())
         .then()
         // The response would have been an error such as 405, which has no CORS headers either.

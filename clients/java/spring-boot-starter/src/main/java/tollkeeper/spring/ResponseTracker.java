@@ -124,7 +124,7 @@ public final class ResponseTracker {
     awaitsStatus = true;
     handlerStatus = null;
     return served.doOnSuccess(
-        unused -> {
+        _ -> {
           int code = finalStatus();
           handlerStatus = code;
           if (hasCallerLeft) {
@@ -138,7 +138,7 @@ public final class ResponseTracker {
     sink.onCancel(() -> handleCancel(subscription));
     subscription.update(
         handler
-            .doOnSuccess(unused -> handleSuccess(sink))
+            .doOnSuccess(_ -> handleSuccess(sink))
             .doOnError(error -> handleError(error, sink))
             .onErrorComplete()
             .contextWrite(sink.contextView())

@@ -52,7 +52,7 @@ final class ServletCors {
     try {
       for (Source source : sources) {
         for (Filter filter : source.filters(request).toList()) {
-          filter.doFilter(request, new HeadersOnly(response), (unused, alsoUnused) -> {});
+          filter.doFilter(request, new HeadersOnly(response), (_, _) -> {});
         }
         if (response.containsHeader(HttpHeaders.ACCESS_CONTROL_ALLOW_ORIGIN)) {
           return;
@@ -132,7 +132,7 @@ final class ServletCors {
               source -> {
                 CorsConfiguration configuration =
                     ((CorsConfigurationSource) source).getCorsConfiguration(request);
-                return new CorsFilter(unused -> configuration);
+                return new CorsFilter(_ -> configuration);
               });
     }
 

@@ -84,7 +84,7 @@ final class TestGateway implements AutoCloseable {
 
   /** Returns an event that tests, scripts and the gateway can complete and wait for. */
   static CompletableFuture<Void> event(String name) {
-    return EVENTS.computeIfAbsent(name, unused -> new CompletableFuture<>());
+    return EVENTS.computeIfAbsent(name, _ -> new CompletableFuture<>());
   }
 
   /** Adds a route. Each filter is a name followed by its arguments, separated by spaces. */
