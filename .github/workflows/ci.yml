@@ -12,14 +12,14 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         # The releases are built from their commits.
         with: {persist-credentials: false, fetch-depth: 0}
       - uses: ./.github/actions/tools
       - run: .ci/run
         env:
           TOLLKEEPER_CI_STRICT: 1
-      - uses: actions/upload-artifact@v5
+      - uses: actions/upload-artifact@v7
         with: {name: site, path: target/site, if-no-files-found: error}
 
   platform:
@@ -36,12 +36,12 @@ jobs:
     container: ${{ matrix.container }}
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
       - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - if: matrix.container
         run: apt-get update && apt-get install -y python3-venv
-      - uses: actions/setup-node@v5
+      - uses: actions/setup-node@v7
         with: {node-version: 26}
       # Threads race here on the real CPU.
       - run: cargo test --locked --package tollkeeper-engine --package tollkeeper-policy
@@ -58,7 +58,7 @@ jobs:
       # A .deb is made where its program runs.
       - if: matrix.container
         run: cd target/dist && ../../deploy/debian/build tollkeeper
-      - uses: actions/upload-artifact@v5
+      - uses: actions/upload-artifact@v7
         with:
           name: program-${{ matrix.name }}
           path: |
@@ -72,11 +72,11 @@ jobs:
     container: rust:1.100-bookworm
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with: {pattern: program-*, path: programs}
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with: {name: site, path: tollkeeper-manual}
       - run: |
           chmod +x programs/*/tollkeeper
@@ -85,5 +85,5 @@ jobs:
           tar -czf tollkeeper-manual.tar.gz -C .. tollkeeper-manual
           ../.ci/sbom >tollkeeper.cdx.json
           ../deploy/package ../programs/*/tollkeeper
-      - uses: actions/upload-artifact@v5
+      - uses: actions/upload-artifact@v7
         with: {name: tollkeeper, path: release}

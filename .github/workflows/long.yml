@@ -15,7 +15,7 @@ jobs:
       matrix:
         part: [bugs, models, campaign, shares, outages, totals, bills, plans, early, priorities, replace, connections, waits, properties, assertions, chaos, ledger, lifecycle, upgrades, guards, differential, gateway-cases, ignored, clients, redis, speed, dist, package, recipes, litellm, languages, fuzz]
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with: {persist-credentials: false, fetch-depth: 0}
       - uses: ./.github/actions/tools
       - run: .ci/long ${{ matrix.part }}
