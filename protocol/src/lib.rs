@@ -8,9 +8,6 @@ extern crate alloc;
 #[cfg(feature = "client")]
 extern crate std;
 
-#[macro_use]
-mod old_names;
-
 // The modules are in reading order. The blank lines keep rustfmt from sorting them.
 pub mod limits;
 

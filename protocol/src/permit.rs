@@ -3,8 +3,6 @@
 use core::fmt;
 use core::str::FromStr;
 
-old_names!(permit);
-
 const ID_DIGITS: usize = 32;
 
 /// A permit granted by an allowed check. Its units are held until it is released or its lease

@@ -31,8 +31,6 @@ pub use prepare::{LimitInfo, PrepareAnswer, Slot, StaticHeader, encode_prepare_a
 pub use provenance::Provenance;
 pub use subject::Subject;
 
-old_names!(response);
-
 /// Any response other than that to `USAGE`, which is in [`crate::usage`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Response<'a> {

@@ -3,8 +3,6 @@
 
 use core::fmt;
 
-old_names!(status);
-
 /// Defines an enum with conversions to and from its wire values.
 macro_rules! wire_numbers {
     (

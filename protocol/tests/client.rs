@@ -314,28 +314,6 @@ async fn costs_follow_their_meters_when_the_policy_changes() {
     });
 }
 
-#[tokio::test]
-async fn the_costs_of_the_first_release_are_sent_in_their_order() {
-    let (listener, addr) = listen().await;
-    let (client, mut peer) = tokio::join!(
-        Client::connect(addr, long_timeout_options()),
-        Peer::accept(&listener, 256, 1)
-    );
-    let client = client.unwrap();
-    let (handle, ()) =
-        tokio::join!(client.prepare("media", None), peer.prepare(1, &[], WhenUnavailable::Allow));
-    let (handle, args) = (handle.unwrap(), CheckArgs::new().costs([9]).costs([0, 120]));
-    let (answer, ()) = tokio::join!(client.check(&handle, &args), async {
-        let asked = peer.next().await.unwrap();
-        asked.request(|request| match request {
-            Request::Check(sent) => assert!(sent.costs.iter().eq([0, 120]), "{sent:?}"),
-            other => panic!("{other:?}"),
-        });
-        peer.answer(&asked, &terse(7)).await;
-    });
-    assert!(answer.unwrap().is_allowed());
-}
-
 fn costs_and_minimums(received: &ReceivedRequest) -> [Vec<u64>; 2] {
     received.request(|request| match request {
         Request::Reserve(sent) => {

@@ -65,12 +65,7 @@ impl TlsArgs {
 pub(super) struct TokenArgs {
     /// File containing a principal's token, if the server requires one (created by `tollkeeper
     /// principal add`)
-    #[arg(
-        long = "token-file",
-        alias = "admin-token-file",
-        value_name = "FILE",
-        env = "TOLLKEEPER_TOKEN_FILE"
-    )]
+    #[arg(long = "token-file", value_name = "FILE", env = "TOLLKEEPER_TOKEN_FILE")]
     file: Option<PathBuf>,
     /// The token from a pipe, which can be read only once.
     #[arg(skip)]
@@ -83,9 +78,7 @@ impl TokenArgs {
         if let Some(token) = self.piped.get() {
             return Ok(Some(token.clone()));
         }
-        // The variable's former name is still accepted.
-        let legacy_path = || std::env::var_os("TOLLKEEPER_ADMIN_TOKEN_FILE").map(PathBuf::from);
-        let Some(file) = self.file.clone().or_else(legacy_path) else { return Ok(None) };
+        let Some(file) = self.file.clone() else { return Ok(None) };
         let is_pipe = !file.is_file();
         let token = match text_file::read(&file) {
             Ok(text) => text.trim().to_owned(),

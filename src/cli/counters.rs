@@ -15,7 +15,7 @@ use crate::policy::{parse_time, version_text};
 
 use super::argument_error::ArgumentError;
 use super::connection::{CommandError, block_on};
-use super::request::{CheckSender, Costs, IdempotencyKeyArg, RequestArgs, can_omit_trailer};
+use super::request::{CheckSender, Costs, IdempotencyKeyArg, RequestArgs};
 use super::{succeed, text};
 
 /// Report a completed request, for limits that charge after the response
@@ -126,17 +126,10 @@ impl ReportArgs {
     pub(super) fn run(self) -> ExitCode {
         block_on(async {
             let prepared = self.request.prepare(&self.costs).await?;
-            let plain = prepared.args.clone();
-            let trailer = self.id.trailer();
-            let prepared = prepared.with_trailer(trailer);
+            let prepared = prepared.with_trailer(self.id.trailer());
             let CheckSender { client, handle, args, .. } = &prepared;
 
-            let answer = match client.report(handle, args, None).await {
-                Err(error) if can_omit_trailer(&error, trailer) => {
-                    client.report(handle, &plain, None).await?
-                }
-                answer => answer?,
-            };
+            let answer = client.report(handle, args, None).await?;
             Ok(prepared.print(&answer, "charged", "charge", None))
         })
     }
@@ -150,18 +143,12 @@ impl Adjust {
                 prepared.args = prepared.args.only();
             }
 
-            let plain = prepared.args.clone();
             let trailer = Trailer { charged_wall_nanos: self.charged_at, ..self.id.trailer() };
             let prepared = prepared.with_trailer(trailer);
             let CheckSender { client, handle, args, .. } = &prepared;
             let limit = self.limit.index(&handle.description())?;
 
-            let answer = match client.adjust(handle, args, limit, self.by, None).await {
-                Err(error) if can_omit_trailer(&error, trailer) => {
-                    client.adjust(handle, &plain, limit, self.by, None).await?
-                }
-                answer => answer?,
-            };
+            let answer = client.adjust(handle, args, limit, self.by, None).await?;
             Ok(prepared.print(&answer, "adjusted", "adjust", self.request.pattern_attribute()))
         })
     }

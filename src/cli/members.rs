@@ -205,8 +205,8 @@ impl ReplaceNodeArgs {
                 ));
             }
             (Err(error), Some(_)) => return Err(error.print(&self.ask)),
-            // Older servers have no dry run, and the only voter can be removed once the new node is
-            // a voter. The next steps report any other error.
+            // The only voter can be removed once the new node is a voter. The next steps report any
+            // other error.
             (Ok(_) | Err(_), _) => {}
         }
         Ok(())
@@ -214,16 +214,7 @@ impl ReplaceNodeArgs {
 }
 
 fn remove(client: &AdminClient, request: &RemoveNodeRequest) -> AdminResult<RemoveNodeResponse> {
-    let answer = client.post_with_timeout("/v1/cluster/remove", request, IDLE_TIMEOUT);
-    answer.map_err(|error| match error {
-        AdminError::Refused(message) if message.contains("unknown field `died_at`") => {
-            AdminError::Refused(
-                "--died-at requires version 0.6.0 or later, but this node runs an older version"
-                    .to_owned(),
-            )
-        }
-        error => error,
-    })
+    client.post_with_timeout("/v1/cluster/remove", request, IDLE_TIMEOUT)
 }
 
 /// Describes a removal's gap on a new line. Returns an empty string if there is no gap.

@@ -59,9 +59,8 @@ mod log;
 mod redis;
 mod snapshot;
 
-// Help, hints for usage errors, and flags from older releases.
+// Help, and hints for usage errors.
 mod help;
-mod legacy;
 mod manual;
 mod tips;
 mod variables;
@@ -187,9 +186,7 @@ pub(crate) fn run() -> ExitCode {
 }
 
 fn run_command() -> CommandResult {
-    let mut arguments = std::env::args_os().collect();
-    let legacy_args = legacy::LegacyArgs::rewrite(&mut arguments).map_err(fail_with)?;
-
+    let arguments: Vec<_> = std::env::args_os().collect();
     let parser = help::parser(&arguments);
     let mut warnings = variables::misspelling_warnings(&parser);
     let matches = parser.try_get_matches_from(&arguments).or_else(|error| {
@@ -204,7 +201,7 @@ fn run_command() -> CommandResult {
 
     Ok(match cli.command {
         CliCommand::Demo(demo) => demo.run(),
-        CliCommand::Serve(serve) => serve.run(legacy_args, &warnings)?,
+        CliCommand::Serve(serve) => serve.run(&warnings)?,
         CliCommand::Init(init) => init.run(),
         CliCommand::Check(check) => check.run(),
         CliCommand::Peek(peek) => peek.run(),
@@ -223,7 +220,7 @@ fn run_command() -> CommandResult {
         CliCommand::Explain(explain) => explain.run()?,
         CliCommand::Usage(usage) => usage.run()?,
         CliCommand::History(history) => history.run()?,
-        CliCommand::Override(overrides) => overrides.run(&legacy_args),
+        CliCommand::Override(overrides) => overrides.run(),
         CliCommand::Identity(identity) => identity.run(),
         CliCommand::Credits(credits) => credits.run(),
         CliCommand::Principal(principal) => principal.run(),

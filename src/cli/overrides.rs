@@ -15,7 +15,6 @@ use super::argument_error::ArgumentError;
 use super::bulk::{ExportArgs, ImportArgs};
 use super::confirmation::warn_if_unconfirmed;
 use super::http::{AdminClient, AdminResult, EXIT_NOT_FOUND};
-use super::legacy::LegacyArgs;
 use super::pages::{Paging, more_hint};
 use super::request::Attribute;
 use super::text::{dash_if_empty, printable, table};
@@ -158,7 +157,7 @@ pub(super) struct AuthorArg {
 const MODES: [&str; 3] = ["off", "shadow", "enforce"];
 
 impl OverrideCommand {
-    pub(super) fn run(self, legacy_args: &LegacyArgs) -> ExitCode {
+    pub(super) fn run(self) -> ExitCode {
         let result = match self {
             Self::Set(set) => set.run(),
             Self::List(ListArgs { paging, node }) => {
@@ -166,7 +165,7 @@ impl OverrideCommand {
             }
             Self::Import { import, by: author_arg } => Ok(import.run::<Overrides>(&author_arg.who)),
             Self::Export(export) => Ok(export.run::<Overrides>()),
-            Self::Remove(remove) => remove.run(legacy_args.removal_word()),
+            Self::Remove(remove) => remove.run(),
         };
         result.unwrap_or_else(fail_with)
     }
@@ -270,8 +269,7 @@ fn shell_quote(word: &str) -> String {
 }
 
 impl RemoveOverrideArgs {
-    /// Removes the override. `word` is both the success message and the JSON field's name.
-    fn run(self, word: &str) -> Result<ExitCode, OverrideArgsError> {
+    fn run(self) -> Result<ExitCode, OverrideArgsError> {
         let (api, limit) = split_limit_name(&self.limit)?;
         let [api, limit, author] = [api, limit, &self.by.who].map(|text| Some(text.to_owned()));
         let body = OverrideSelector {
@@ -287,12 +285,12 @@ impl RemoveOverrideArgs {
             self.node.post("/v1/overrides/remove", &body);
         let mut report = json!(Confirmation { unconfirmed: warn_if_unconfirmed(&answer) });
         let answer = answer.map(|(answer, _)| {
-            report[word] = answer.removed.into();
+            report["removed"] = answer.removed.into();
             (answer.removed, report.to_string())
         });
         Ok(self.node.show_with_exit_code(answer, |removed| {
             if removed {
-                (word.to_owned(), 0)
+                ("removed".to_owned(), 0)
             } else {
                 ("there is no such override".to_owned(), EXIT_NOT_FOUND)
             }

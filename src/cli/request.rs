@@ -9,7 +9,7 @@ use tollkeeper_protocol::client::{
     CheckArgs, Client, ClientError, Description, Handle, Trailers, text_file,
 };
 use tollkeeper_protocol::request::Form;
-use tollkeeper_protocol::status::{Code, SlotUse};
+use tollkeeper_protocol::status::SlotUse;
 use tollkeeper_protocol::trailer::{REQUEST_ID_BYTES_MAX, Trailer};
 
 use crate::frontends::effects::Effects;
@@ -172,14 +172,12 @@ impl CheckSender {
     pub(super) async fn send_for_trailer<T, Fields: DeserializeOwned + Default>(
         &self,
         args: &CheckArgs,
-        send: impl AsyncFn(&CheckArgs) -> Result<T, ClientError>,
+        send: impl AsyncFnOnce(&CheckArgs) -> Result<T, ClientError>,
     ) -> (Result<T, ClientError>, Fields) {
         if self.json && self.trailers.is_none() {
             let trailers = Trailers::new(Trailer::default());
-            match send(&args.clone().trailers(&trailers)).await {
-                Err(error) if can_omit_trailer(&error, Trailer::default()) => {}
-                outcome => return (outcome, take_fields(&trailers)),
-            }
+            let outcome = send(&args.clone().trailers(&trailers)).await;
+            return (outcome, take_fields(&trailers));
         }
         let outcome = send(args).await;
         (outcome, self.trailers.as_deref().map(take_fields).unwrap_or_default())
@@ -188,13 +186,6 @@ impl CheckSender {
 
 fn take_fields<Fields: DeserializeOwned + Default>(trailers: &Trailers) -> Fields {
     trailers.take_answer().and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default()
-}
-
-/// Whether an older server, such as 0.3.0, rejected a trailer that only requests details of the
-/// outcome.
-pub(super) fn can_omit_trailer(error: &ClientError, trailer: Trailer<'_>) -> bool {
-    matches!(error, ClientError::Refused(error) if error.code == Code::UnsupportedFlag)
-        && trailer == Trailer::default()
 }
 
 impl RequestArgs {

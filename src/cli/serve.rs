@@ -12,7 +12,6 @@ use crate::config::{Config, ConfigError, RawSettings, StartSnapshot};
 use crate::node::{self, ReadyNode, RestoreFrom};
 
 use super::demo::orphans::exit_with_demo;
-use super::legacy::{LegacyArgs, warn_invalid_log_levels};
 use super::next_steps::next_steps;
 use super::{CommandResult, fail_with};
 
@@ -49,7 +48,7 @@ pub(super) struct Serve {
 }
 
 impl Serve {
-    pub(super) fn run(self, legacy_args: LegacyArgs, warnings: &[String]) -> CommandResult {
+    pub(super) fn run(self, warnings: &[String]) -> CommandResult {
         if let Some(directory) = &self.flags.demo_directory {
             exit_with_demo(directory.clone());
         }
@@ -58,7 +57,7 @@ impl Serve {
         for warning in warnings {
             tracing::warn!("{warning}");
         }
-        let config = self.config(legacy_args).map_err(fail_with)?;
+        let config = self.config().map_err(fail_with)?;
 
         if config.ignores_leader_priorities() {
             tracing::warn!(
@@ -75,13 +74,12 @@ impl Serve {
     }
 
     /// Merges the flags with the `--config` file, and validates the result.
-    fn config(&self, legacy_args: LegacyArgs) -> Result<Config, SettingsError> {
-        let mut text = String::new();
+    fn config(&self) -> Result<Config, SettingsError> {
         let file = match &self.flags.config {
             None => RawSettings::default(),
             Some(path) => {
                 let name = path.display().to_string();
-                text = text_file::read(path)
+                let text = text_file::read(path)
                     .map_err(|error| SettingsError::Read(path.clone(), error))?;
                 if RawSettings::has_key(&text, "api") {
                     return Err(SettingsError::Policy(path.clone()));
@@ -89,7 +87,6 @@ impl Serve {
                 RawSettings::parse(&name, &text)?
             }
         };
-        legacy_args.warn(&text);
 
         let config = Config::resolve(self.flags.clone(), file);
         let config =
@@ -180,7 +177,10 @@ impl LogLevels {
     fn warn(&self) {
         match &self.problem {
             None => {}
-            Some(LogLevelProblem::Invalid(text)) => warn_invalid_log_levels(text),
+            Some(LogLevelProblem::Invalid(text)) => tracing::warn!(
+                "TOLLKEEPER_LOG is ignored: it must be like `debug` or `info,openraft=debug`, but is \
+                 `{text}`"
+            ),
             Some(LogLevelProblem::NoDefaultLevel) => tracing::warn!(
                 "TOLLKEEPER_LOG has no default level, so only the modules that it names are \
                  logged: start it with `info,` to keep the others"

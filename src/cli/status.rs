@@ -5,15 +5,15 @@ use std::process::ExitCode;
 use clap::Args;
 
 use crate::admin::bodies::{
-    CertificateStatus, CountAndRate, LimitStatus, MissingAttribute, RuleStatus, Status,
-    UnmatchedTarget, Utilization,
+    CertificateStatus, CountAndRate, LimitStatus, MemoryStatus, MissingAttribute, RuleStatus,
+    Status, UnmatchedTarget, Utilization,
 };
 use crate::admin::humanize::bytes;
 use crate::policy::printable;
 use crate::tls::EXPIRY_WARNING_PERIOD;
 
 use super::http::AdminClient;
-use super::text::{or_dash, pluralize, table};
+use super::text::{pluralize, table};
 
 /// Show a server's policy, connections, and rates over the last ten seconds. For each limit, shows
 /// the current and maximum number of counters, the denials, and the requests matched or skipped.
@@ -39,14 +39,7 @@ fn as_text(status: &Status) -> String {
     text += &policy_lines(status);
     text += &traffic_lines(status);
 
-    if let Some(memory) = &status.memory {
-        let state = memory.state_bytes;
-        let source = &memory.source;
-        let [now, max, budget] = [state.now, state.max, memory.budget_bytes].map(bytes);
-        let node = memory.smallest_node.map(|node| format!(", limited by node {node}"));
-        let node = node.unwrap_or_default();
-        text += &format!("memory       {now} of {max}{node} · budget {budget}, by {source}\n");
-    }
+    text += &memory_line(&status.memory);
 
     text.extend(status.certificates.iter().map(expiry_warning));
     for (label, sentences) in
@@ -182,9 +175,17 @@ fn row(limit: &LimitStatus) -> [String; 9] {
         limit.keys.to_string(),
         limit.keys_max.to_string(),
         limit.denials.to_string(),
-        or_dash(limit.matched.as_ref()),
-        or_dash(limit.skipped.as_ref()),
+        limit.matched.to_string(),
+        limit.skipped.to_string(),
     ]
+}
+
+fn memory_line(memory: &MemoryStatus) -> String {
+    let MemoryStatus { state_bytes, source, .. } = memory;
+    let [now, max, budget] = [state_bytes.now, state_bytes.max, memory.budget_bytes].map(bytes);
+    let node = memory.smallest_node.map(|node| format!(", limited by node {node}"));
+    let node = node.unwrap_or_default();
+    format!("memory       {now} of {max}{node} · budget {budget}, by {source}\n")
 }
 
 fn format_utilization(utilization: &Utilization) -> String {
@@ -229,8 +230,8 @@ mod tests {
             keys,
             keys_max: 800,
             denials,
-            matched: Some(denials + 1),
-            skipped: Some(0),
+            matched: denials + 1,
+            skipped: 0,
         };
         let status = Status {
             version: "0.1.0".into(),
@@ -255,7 +256,13 @@ mod tests {
             inline_keys: Utilization { now: 0, max: 800 },
             keys: Utilization { now: 13, max: 1000 },
             table_bytes: 1_250_000,
-            memory: None,
+            memory: MemoryStatus {
+                budget_bytes: 8_000_000,
+                source: "--max-memory".into(),
+                state_bytes: Utilization { now: 2_000_000, max: 4_000_000 },
+                idle_bytes: 0,
+                smallest_node: Some(2),
+            },
             checks: CountAndRate { total: 121, per_second: 12.1 },
             denials: CountAndRate { total: 131, per_second: 0.1 },
             missing: vec![MissingAttribute {
@@ -298,6 +305,7 @@ policy       built-in example \"media\" · version 00000000000000ab · 1 d 1 h o
              not in effect for 1 min 5 s: media.toml:7:3: unknown key `brust`
 changes      1 reload · 1 failed · 2 overrides · 3 identities
 keys         13 of 1000 · table 1.2 MB
+memory       2.0 MB of 4.0 MB, limited by node 2 · budget 8.0 MB, by --max-memory
 checks       121 · 12.1 per second
 denials      131 · 0.1 per second
              130 in media for lack of `mode` · the last 3 s ago

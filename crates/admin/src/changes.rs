@@ -10,11 +10,11 @@ use tollkeeper_frontends::http::response::{HttpResponse, HttpResult, respond_jso
 use tollkeeper_policy::{Account, ChangeResult, OperatorChange, Principal};
 use tollkeeper_service::{AppliedRow, Row};
 
+use super::AdminPort;
 use super::bodies::{
     AccountReport, Confirmation, OverrideReport, PrincipalReport, PutResponse, RemoveResponse,
     SetOverrideResponse,
 };
-use super::{AdminPort, legacy};
 
 /// Applies a change to an override, identity or account, and responds with the result and any
 /// warning.
@@ -22,9 +22,6 @@ pub(super) async fn apply_row(port: &AdminPort, request: &HttpRequest, row: Row)
     let AppliedRow { result, note, warning, replaced, unconfirmed } =
         port.service.submitter().apply_row(request.author(), row).await?;
     let confirmation = Confirmation { unconfirmed };
-    if let Some(old) = legacy::legacy_response(request.head.uri.path(), &result) {
-        return Ok(acknowledge(old, confirmation));
-    }
 
     Ok(match result {
         ChangeResult::IdentityPut { api, before } => {

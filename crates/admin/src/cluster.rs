@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::time::sleep;
 use tollkeeper_engine::billing::totals::{Gap, GapCause};
 use tollkeeper_engine::time::{Nanos, SECOND, UtcTime};
-use tollkeeper_frontends::http::json::{Fields, excerpt};
+use tollkeeper_frontends::http::json::excerpt;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
 use tollkeeper_policy::{
@@ -17,14 +16,14 @@ use tollkeeper_policy::{
 };
 use tollkeeper_service::{ClusterError, ForgiveError, Promotion, operator};
 
+use super::AdminPort;
 use super::bodies::{
     AddNodeRequest, CompactResponse, ForgiveRequest, ForgiveResponse, NodeRequest,
     RemoveNodeRequest, RemoveNodeResponse, SetOutageOverride, SetOutageOverrideResponse,
     TransferRequest, TransferResponse,
 };
 use super::history::gap_row;
-use super::input::{deserialize, deserialize_error, invalid_request};
-use super::{AdminPort, legacy};
+use super::input::{deserialize, invalid_request};
 
 /// How long the node may be continuously without a quorum before a membership change fails.
 const UNREADY_SECONDS_MAX: u32 = 15;
@@ -87,12 +86,6 @@ struct PromoteResponse {
     promotion: Promotion,
 }
 
-fn parse_member_request<T: DeserializeOwned>(request: &HttpRequest) -> Result<T, HttpError> {
-    let mut fields = Fields::parse(&request.body)?;
-    legacy::remove_peer_field(&mut fields);
-    serde_json::from_value(fields.0.into()).map_err(|error| deserialize_error(&error))
-}
-
 fn parse_time_of_death(text: &str) -> Result<UtcTime, HttpError> {
     // A date alone would mean midnight, and could end the gap hours too early.
     parse_time(text).filter(|_| text.contains(':')).ok_or_else(|| {
@@ -123,7 +116,7 @@ pub(super) async fn add(port: &AdminPort, request: HttpRequest) -> HttpResult {
 }
 
 pub(super) async fn promote(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let NodeRequest { node } = parse_member_request(&request)?;
+    let NodeRequest { node } = deserialize(&request)?;
     let cluster = port.service.cluster_control()?;
     let promotion = while_ready(|| cluster.unready_reason(), cluster.promote(node)).await?;
     if let Promotion::Votes = promotion {
@@ -133,7 +126,7 @@ pub(super) async fn promote(port: &AdminPort, request: HttpRequest) -> HttpResul
 }
 
 pub(super) async fn remove(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let RemoveNodeRequest { node, died_at, dry_run } = parse_member_request(&request)?;
+    let RemoveNodeRequest { node, died_at, dry_run } = deserialize(&request)?;
     let died_at = died_at.as_deref().map(parse_time_of_death).transpose()?;
     let cluster = port.service.cluster_control()?;
     let mut span = cluster.check_removal(node, died_at).await?;
@@ -184,8 +177,7 @@ pub(super) async fn snapshot(port: &AdminPort, _: HttpRequest) -> HttpResult {
     let log_bytes = || cluster.disk().map(|disk| disk.log_bytes);
     let log_bytes_before = log_bytes();
     cluster.snapshot().await?;
-    let answer = CompactResponse { log_bytes_before, log_bytes: log_bytes() };
-    Ok(respond_json(&legacy::with_snapshot(json!(answer))))
+    Ok(respond_json(&CompactResponse { log_bytes_before, log_bytes: log_bytes() }))
 }
 
 pub(super) async fn repair_clock(port: &AdminPort, request: HttpRequest) -> HttpResult {

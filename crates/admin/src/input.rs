@@ -80,9 +80,6 @@ pub(super) fn reject_null_attributes(attributes: &Map<String, Value>) -> Result<
 }
 
 pub(super) fn deserialize<T: DeserializeOwned>(request: &HttpRequest) -> Result<T, HttpError> {
-    serde_json::from_slice(&request.body).map_err(|error| deserialize_error(&error))
-}
-
-pub(super) fn deserialize_error(error: &serde_json::Error) -> HttpError {
-    invalid_request(format!("invalid request body: {error}"))
+    serde_json::from_slice(&request.body)
+        .map_err(|error| invalid_request(format!("invalid request body: {error}")))
 }

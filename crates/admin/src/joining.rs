@@ -20,7 +20,7 @@ use tollkeeper_service::{InitCluster, TokenValidity};
 
 use super::bodies::InitRequest;
 use super::input::deserialize;
-use super::{LIMITS, cluster, legacy};
+use super::{LIMITS, cluster};
 
 /// The delay before the first response to a token. Valid tokens wait too, or a guessing client
 /// could hang up early.
@@ -49,10 +49,6 @@ impl Port for JoiningPort {
     ];
 
     const LIMITS: PortLimits = LIMITS;
-
-    fn canonical_path(path: &str) -> &str {
-        legacy::canonical_path(path)
-    }
 
     fn principals(&self) -> Arc<Principals> {
         Arc::clone(&self.principals)

@@ -73,8 +73,6 @@ mod for_tests;
 
 mod monitor;
 
-mod legacy;
-
 #[cfg(any(test, fuzzing))]
 mod fuzz;
 
@@ -239,10 +237,6 @@ impl Port for AdminPort {
     ];
 
     const LIMITS: PortLimits = LIMITS;
-
-    fn canonical_path(path: &str) -> &str {
-        legacy::canonical_path(path)
-    }
 
     fn principals(&self) -> Arc<Principals> {
         self.decider.principals()

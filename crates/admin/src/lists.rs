@@ -16,11 +16,11 @@ use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
 use tollkeeper_policy::{IdentityIndex, account_attribute, is_account_record};
 use tollkeeper_service::LoadedPolicy;
 
+use super::AdminPort;
 use super::bodies::{
     ACCOUNT_ATTRIBUTES, IdentityList, IdentityReport, OverrideList, OverrideReport,
 };
 use super::input::invalid_request;
-use super::{AdminPort, legacy};
 
 const PAGE_RECORDS_MAX: usize = 10_000;
 
@@ -134,20 +134,18 @@ fn page_of_overrides(
 /// Lists identities, filtered by `?api=` and `?attribute=`. `?attribute=account` lists the tiers of
 /// accounts instead, and `?attribute=account.*` their other attributes.
 pub(super) async fn identities(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    // A caller whose filter is ignored would take the first identity for the one that it wants.
+    request.reject_unknown_parameters(&["api", "attribute", "limit", "after"])?;
     let budget = PageBudget::from_request(&request)?;
     let ([api, attribute], id) = parse_cursor(&request)?;
     let start = IdentityCursor { api, attribute, id };
 
     let api = query_param(&request, "api");
     let attribute = query_param(&request, "attribute");
-    let value = request.parameter(legacy::VALUE_PARAMETER);
     respond_with_page(port, move |loaded| {
         let mut indexes = loaded.identities.identity_indexes();
         indexes.retain(|index| is_selected(index, api.as_deref(), attribute.as_deref()));
-        match value {
-            Some(value) => legacy::identities_with_value(loaded, &indexes, &value),
-            None => page_of_identities(loaded, &indexes, &start, budget),
-        }
+        page_of_identities(loaded, &indexes, &start, budget)
     })
     .await
 }

@@ -68,13 +68,13 @@ impl Status {
             },
             keys: Utilization { now: usage.keys, max: usage.keys_max },
             table_bytes: usage.bytes,
-            memory: Some(MemoryStatus {
+            memory: MemoryStatus {
                 budget_bytes: memory.budget,
                 source: memory.source,
                 state_bytes: Utilization { now: memory.used, max: memory.max },
                 idle_bytes: memory.idle,
                 smallest_node: memory.smallest_node,
-            }),
+            },
             checks,
             denials,
             missing: missing.collect(),
@@ -104,8 +104,8 @@ fn limits(service: &Service, loaded: &LoadedPolicy, default_keys_max: u64) -> Ve
         keys: service.state().table().keys_of(limit.id),
         keys_max: limit.keys_max.unwrap_or(default_keys_max),
         denials: service.cells().sum(|worker| &worker.limit(limit.id.0).deny),
-        matched: Some(service.cells().matched(limit.id.0)),
-        skipped: Some(service.cells().sum(|worker| worker.limit_skips(limit.id.0))),
+        matched: service.cells().matched(limit.id.0),
+        skipped: service.cells().sum(|worker| worker.limit_skips(limit.id.0)),
     });
     limits.collect()
 }

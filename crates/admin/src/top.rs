@@ -59,7 +59,7 @@ impl TopReport {
 
         let offenders =
             |ranking| query_offenders(service.cluster_query(), query.span, ranking, &only);
-        let (mut details, memory, reports, denied, nearest, busiest, stages) = tokio::join!(
+        let (details, memory, reports, denied, nearest, busiest, stages) = tokio::join!(
             service.cluster_query().details(),
             service.cluster_query().share_report(&loaded.policy),
             service.cluster_query().reports(),
@@ -68,11 +68,6 @@ impl TopReport {
             offenders(Ranking::Busiest),
             service.cluster_query().stages()
         );
-        // A node that reports without details is shown as an older release, so retry once in case
-        // the details were only late.
-        if reports.value.keys().any(|node| !details.contains_key(node)) {
-            details.extend(service.cluster_query().details().await);
-        }
 
         let unresponsive =
             [reports.unresponsive, denied.unresponsive, nearest.unresponsive].concat();
@@ -106,7 +101,7 @@ impl TopReport {
             nearest,
             busiest,
             stages: service.is_in_cluster().then(|| StageReport::new(&stages, &nodes)),
-            answers: Some(DecisionReport::new(&details, &nodes)),
+            answers: DecisionReport::new(&details, &nodes),
             alone: standalone.map(|local| local.profile.clone()),
             nodes,
             memory,
@@ -315,7 +310,7 @@ async fn node_rows(
             clock_offset_ms,
             disk,
             keys,
-            is_older: report.is_some() && profile.is_none(),
+            is_older: false,
             profile,
         });
     }
@@ -386,9 +381,8 @@ impl NodeRow {
     /// Formats the columns in [`Self::STAT_NAMES`].
     pub fn stats(&self) -> [String; 8] {
         let profile = self.profile.as_ref();
-        let older = self.is_older.then(|| "older".to_owned());
         let stats = [
-            profile.map(|profile| profile.version.clone()).or(older),
+            profile.map(|profile| profile.version.clone()),
             profile.map(|profile| format!("{}%", profile.percent_full())),
             self.keys.map(thousands),
             self.checks.map(rate),

@@ -21,7 +21,7 @@ pub enum ServerError {
     NotRunning { admin: String },
     #[error("{admin}: {error}")]
     Unreachable { admin: String, error: io::Error },
-    #[error("{admin} is not an admin address, or its server is too old for this command")]
+    #[error("{admin} is not an admin address")]
     NoRoute { admin: String },
     #[error("{admin}: {reason}")]
     Refused { admin: String, reason: String },

@@ -80,7 +80,6 @@ pub use describe::example_requests::{ExampleCustomer, ExampleRequest};
 #[cfg(any(test, feature = "testing"))]
 pub use examples::EXAMPLES;
 pub use id_registry::{IdAllocationError, IdAssignment, IdRegistry, LimitIdRecord, RuleMetricIds};
-pub use legacy::names::WindowChange;
 pub use operator::allowed_scripts::AllowedScripts;
 pub use operator::balances::{CustomerError, PrepaidLimit};
 pub use operator::change::{

@@ -42,8 +42,6 @@ pub(super) trait SlotFallback:
 pub struct CheckArgs {
     values: Vec<(SlotRef, Vec<u8>)>,
     costs: Amounts,
-    /// Costs in the handle's meter order. Used only if `costs` is empty.
-    positional_costs: Vec<u64>,
     form: Form,
     tied: bool,
     no_forward: bool,
@@ -104,8 +102,6 @@ impl CheckArgs {
         self.form = form;
         self
     }
-
-    old_names!(CheckArgs);
 
     /// Ties the permit to the connection, so that the server releases the permit when the
     /// connection closes. This also happens if the connection is lost and the client reconnects.
@@ -291,7 +287,7 @@ impl CheckArgs {
 
     pub(super) fn costs_for(&self, description: &Description) -> Vec<u64> {
         if self.costs.is_empty() {
-            return self.positional_costs.clone();
+            return Vec::new();
         }
         order_by_meter(&self.costs, description, |meter| u64::from(meter == "requests"))
     }

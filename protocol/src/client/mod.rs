@@ -55,8 +55,6 @@ pub use secrets::SecretFiles;
 pub use session::Session;
 pub use trailers::Trailers;
 
-old_names!(client);
-
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::sync::Arc;

@@ -187,11 +187,8 @@ fn retire_node_id(old: &Revision, stable_id: u64, retired_ids: &[u64]) -> Result
     if must_leave(status.node) {
         let mut others = status.nodes.iter().filter(|member| !must_leave(member.node));
         let successor = others.find(|member| member.reachable && member.role == "voter");
-        let mut body = json!({ "node": successor.map(|member| member.node) });
-        // Only a release that reports priorities accepts the field.
-        if status.nodes.iter().any(|member| member.leader_priority.is_some()) {
-            body["for"] = json!(PRIORITY_SUSPENSION);
-        }
+        let body =
+            json!({ "node": successor.map(|member| member.node), "for": PRIORITY_SUSPENSION });
         leader.post("/v1/cluster/transfer", &body)?;
         return Err(ChartError::Retryable(format!("{} is transferring leadership", leader.name)));
     }

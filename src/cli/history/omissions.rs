@@ -13,8 +13,6 @@ const CLOCK_SKEW_MAX: Nanos = Nanos::from_secs(60);
 pub(super) struct Omissions {
     missing: Vec<MissingNode>,
     unsearched: Vec<UnsearchedCause>,
-    /// Whether the server is too old to say which limits a search by customer omits.
-    is_unsearched_unknown: bool,
     dropped: u64,
     /// Before this time, at least one node's history is incomplete.
     since: String,
@@ -29,8 +27,7 @@ impl Omissions {
     pub(super) fn add(&mut self, query: &HistoryQuery, page: &mut DenialList, now: UtcTime) {
         page.missing.retain(|node| !self.missing.contains(node));
         self.missing.append(&mut page.missing);
-        self.is_unsearched_unknown = page.unsearched.is_none() && !query.attributes.is_empty();
-        self.unsearched.extend(page.unsearched.take().unwrap_or_default());
+        self.unsearched.append(&mut page.unsearched);
         self.dropped = page.dropped;
 
         let since = parse_time(&page.since);
@@ -65,10 +62,7 @@ impl Omissions {
         }
 
         notes.extend(self.unsearched.iter().map(UnsearchedCause::describe));
-        if self.is_unsearched_unknown {
-            notes.push("limits with other keys were not searched".to_owned());
-        }
-        if self.is_unsearched_unknown || !self.unsearched.is_empty() {
+        if !self.unsearched.is_empty() {
             notes.push(
                 "to see those denials, search by the limit's own attributes, or name no customer"
                     .to_owned(),

@@ -9,8 +9,7 @@ use crate::cli::{print_lines, print_note, text};
 
 use super::ListArgs;
 
-/// Columns that come last in CSV, so that the others keep their positions from release 0.3.0. A
-/// table shows them below their row.
+/// Columns that follow the attributes in CSV. A table shows them below their row.
 const LAST_COLUMNS: [&str; 4] = ["carried", "gaps", "estimated", "direction"];
 
 pub(super) struct HistoryRow<const N: usize> {

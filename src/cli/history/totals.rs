@@ -157,7 +157,7 @@ struct GapSummary {
 impl GapSummary {
     fn add(&mut self, totals: &[TotalRow]) {
         self.rows += totals.len() as u64;
-        for direction in totals.iter().filter_map(direction) {
+        for direction in totals.iter().filter_map(|total| total.direction.as_deref()) {
             match direction {
                 "too_low" => self.too_low += 1,
                 "too_high" => self.too_high += 1,
@@ -179,14 +179,7 @@ impl GapSummary {
     }
 }
 
-/// Returns the direction in which the total may be wrong, or `None` if it is complete. Older
-/// servers send no direction, which counts as `both`.
-fn direction(total: &TotalRow) -> Option<&str> {
-    (!total.is_complete).then(|| total.direction.as_deref().unwrap_or("both"))
-}
-
 fn row(total: TotalRow) -> HistoryRow<{ COLUMNS.len() }> {
-    let direction = direction(&total).into();
     let values = [
         total.limit.into(),
         total.from.into(),
@@ -199,7 +192,7 @@ fn row(total: TotalRow) -> HistoryRow<{ COLUMNS.len() }> {
         total.carried.into(),
         json!(total.gaps),
         total.estimated.into(),
-        direction,
+        total.direction.into(),
     ];
     HistoryRow { key: total.key, hash: total.hash, values }
 }

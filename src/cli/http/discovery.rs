@@ -15,21 +15,20 @@ use super::{AdminClient, AdminError, Response, parse, read_body};
 /// How long a node has to respond before the next one is tried.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How a follower's refusal starts, in this release and in releases up to 0.5.0. Other refusals
-/// have the same error code.
-const NOT_LEADER: [&str; 2] = ["this node is not the leader", "this node does not lead"];
+/// How a follower's refusal starts. Other refusals have the same error code.
+const NOT_LEADER: &str = "this node is not the leader";
 
-/// How a refusal starts during an election, in this release and in older ones.
-const NO_LEADER: [&str; 2] = ["no leader with a quorum", "no leader with a majority"];
+/// How a refusal starts during an election.
+const NO_LEADER: &str = "no leader with a quorum";
 
 /// Returns whether a node has refused a request because it knows no leader.
 pub(in crate::cli) fn is_during_election(refusal: &str) -> bool {
-    NO_LEADER.iter().any(|start| refusal.starts_with(start))
+    refusal.starts_with(NO_LEADER)
 }
 
 /// Returns whether a node has refused a request, without any effect, because another node leads.
 pub(in crate::cli) fn is_from_follower(refusal: &str) -> bool {
-    NOT_LEADER.iter().any(|start| refusal.starts_with(start))
+    refusal.starts_with(NOT_LEADER)
 }
 
 impl AdminClient {

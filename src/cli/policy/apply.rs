@@ -18,20 +18,19 @@ use serde_json::{Map, Value, json};
 
 use crate::admin::bodies::{
     ApplyPolicyRequest, POLICY_BODY_BYTES_MAX, PolicyApplied, PolicyConflict, PolicyFile,
-    PolicyHistoryEntry, PolicyHistoryReport, WatchStatus,
+    PolicyHistoryEntry, WatchStatus,
 };
 use crate::admin::humanize::printable_label;
 use crate::cli::http::{AdminClient, AdminError, AdminResult};
 use crate::cli::{CommandResult, fail, parse_duration_arg, print_output, succeed, warn};
 use crate::policy::{Policy, version_text};
 
-use super::irreversible::Deletions;
 use super::loading::{DUMMY_SEED, load_with_files};
 use super::output::{print_warning, print_warnings};
 use super::preview::Preview;
 use super::stored::{
-    ROLLBACK_ORIGIN, compile_files, entry_text, is_named, read_files, read_history, read_old_files,
-    select, warn_if_rolled_back,
+    ROLLBACK_ORIGIN, compile_files, entry_text, is_named, read_files, read_history, select,
+    warn_if_rolled_back,
 };
 use super::watch::{Watch, WatchOutcome, read_traffic};
 
@@ -98,13 +97,9 @@ struct PolicyClient {
 
 /// The policy that a change replaces.
 struct RunningPolicy {
-    /// `None` if the server records no changes.
-    sequence: Option<u64>,
-    /// Why the server records no changes.
-    disabled: Option<String>,
-    /// Empty if a new cluster has no policy yet, or if the server cannot return its policy.
+    /// Empty if a new cluster has no policy yet.
     files: Vec<PolicyFile>,
-    /// Newest first. Empty if the server records no changes.
+    /// Newest first, so the first entry is the running policy.
     history: Vec<PolicyHistoryEntry>,
 }
 
@@ -150,37 +145,18 @@ impl Apply {
         let preview = old
             .as_ref()
             .map(|old| Preview::new(old, policy).with_deletions(&client.node, self.delete_now));
-        // An older server rejects the field, and deletes at once anyway.
-        let delete_now = self.delete_now
-            && !preview
-                .as_ref()
-                .is_some_and(|preview| matches!(preview.deletions, Deletions::OldServer));
         let mut fields = preview.as_ref().map(|preview| client.show(preview)).unwrap_or_default();
         if let Some(preview) = preview.as_ref().filter(|_| self.strict && !self.confirm_rename) {
             check_renames(preview, &client.node)?;
         }
         let guarded = self.prepare_watch(&running, old.as_ref(), policy)?;
-        if let Some(reason) = &running.disabled {
-            client.print_progress(&format!("`policy rollback` cannot undo this change: {reason}"));
-        }
 
-        let is_recorded = guarded.as_ref().is_some_and(|guarded| guarded.watch.is_recorded());
-        let submit = |replaces: Option<u64>| {
-            let watch = is_recorded.then_some(WatchStatus::Pending);
-            client.submit(&ApplyPolicyRequest {
-                delete_now,
-                watch,
-                ..self.request(files, replaces)
-            })
+        let request = ApplyPolicyRequest {
+            delete_now: self.delete_now,
+            watch: guarded.is_some().then_some(WatchStatus::Pending),
+            ..self.request(files, running.sequence())
         };
-        let mut answer = submit(running.sequence);
-        // At the end of an upgrade, a follower can offer the history before the leader starts it.
-        let needs_history = guarded.is_some() || self.replaces.is_some();
-        if !needs_history && answer.as_ref().is_err_and(lacks_history) {
-            client.print_progress("`policy rollback` cannot undo this change: there is no history");
-            answer = submit(None);
-        }
-        let (applied, json) = match answer {
+        let (applied, json) = match client.submit(&request) {
             Ok(answer) => answer,
             Err(error) if is_conflict(&error) => {
                 if self.replaces.is_none() {
@@ -196,7 +172,7 @@ impl Apply {
         client.print_applied(&applied);
 
         let mut code = ExitCode::SUCCESS;
-        if let Some(mut guarded) = guarded {
+        if let Some(guarded) = guarded {
             client.print_progress(&guarded.watch.announcement());
             let outcome = guarded.watch.run(&client.node, &applied.version, guarded.previous + 1);
             let (name, watch_code) = self.conclude(outcome, &guarded, files);
@@ -229,10 +205,7 @@ impl Apply {
                 entry_text(entry),
                 printable_label(&entry.origin)
             ))),
-            [] => Err(refuse(&format!(
-                "--replaces cannot be checked: {}",
-                running.disabled.as_deref().unwrap_or("no policy is running")
-            ))),
+            [] => Err(refuse("--replaces cannot be checked: no policy is running")),
         }
     }
 
@@ -246,11 +219,8 @@ impl Apply {
     ) -> Result<Option<GuardedChange>, ExitCode> {
         let Some(duration) = self.watch else { return Ok(None) };
         let impossible = |reason: &str| refuse(&format!("--watch could not roll back: {reason}"));
-        if let Some(reason) = &running.disabled {
-            return Err(impossible(reason));
-        }
         let no_target = || impossible("there is no usable earlier policy");
-        let (mut old, mut previous) = old.zip(running.sequence).ok_or_else(no_target)?;
+        let (mut old, mut previous) = old.zip(running.sequence()).ok_or_else(no_target)?;
         let mut previous_files = running.files.clone();
         let node = &self.client.node;
         let resumed;
@@ -265,10 +235,7 @@ impl Apply {
             old = &resumed;
         }
 
-        let watch = Watch::new(duration, node, old, new).map_err(|error| error.print(node))?;
-        if running.sequence != Some(previous) && !watch.is_recorded() {
-            return Err(refuse("the watch cannot be resumed until all nodes are upgraded"));
-        }
+        let watch = Watch::new(duration, old, new);
         let guarded = GuardedChange { watch, previous, previous_files };
         let rollback = self.client.watch_rollback_request(&guarded);
         if json!(rollback).to_string().len() > POLICY_BODY_BYTES_MAX {
@@ -289,9 +256,7 @@ impl Apply {
         let record = |verdict: WatchStatus| {
             let request = self.request(files, Some(previous + 1));
             let request = ApplyPolicyRequest { watch: Some(verdict), ..request };
-            if guarded.watch.is_recorded()
-                && let Err(error) = client.submit(&request)
-            {
+            if let Err(error) = client.submit(&request) {
                 let _ = error.print(&client.node);
                 print_warning("the history may lack this verdict");
             }
@@ -336,9 +301,6 @@ impl Rollback {
         let client = &self.client;
         let node = &client.node;
         let history = read_history(node).map_err(|error| error.print(node))?.0;
-        if let Some(reason) = &history.disabled {
-            return Err(refuse(&format!("policy changes are not recorded yet: {reason}")));
-        }
         let (running, target) = match (&history.policies[..], &self.target) {
             ([running, ..], Some(selector)) => (running, select(&history, selector)?),
             // Two operators may react to the same incident. The second must not undo the first.
@@ -362,7 +324,7 @@ impl Rollback {
         }
         client
             .print_progress(&format!("rolling back to {}; {COUNTERS_NOTICE}", entry_text(target)));
-        let old = RunningPolicy::from_history(&history, node)?.compile();
+        let old = RunningPolicy::from_history(history.policies.clone(), node)?.compile();
         let preview =
             old.as_ref().map(|old| Preview::new(old, &policy).with_deletions(node, false));
         let fields = preview.map(|preview| client.show(&preview)).unwrap_or_default();
@@ -380,25 +342,23 @@ impl Rollback {
 
 impl RunningPolicy {
     fn read(node: &AdminClient) -> Result<Self, ExitCode> {
-        match read_history(node) {
-            Ok((history, _)) => Self::from_history(&history, node),
-            // An older server still applies policies. Any other cause also fails the next request.
-            Err(AdminError::Refused(reason)) => {
-                let files = read_old_files(node)?;
-                Ok(Self { sequence: None, disabled: Some(reason), files, history: Vec::new() })
-            }
-            Err(error) => Err(error.print(node)),
-        }
+        let (history, _) = read_history(node).map_err(|error| error.print(node))?;
+        Self::from_history(history.policies, node)
     }
 
-    fn from_history(history: &PolicyHistoryReport, node: &AdminClient) -> Result<Self, ExitCode> {
-        let disabled = history.disabled.clone();
-        let Some(running) = history.policies.first() else {
-            return Ok(Self { sequence: None, disabled, files: Vec::new(), history: Vec::new() });
+    fn from_history(
+        history: Vec<PolicyHistoryEntry>,
+        node: &AdminClient,
+    ) -> Result<Self, ExitCode> {
+        let files = match history.first() {
+            Some(running) => read_files(node, Some(running.sequence))?,
+            None => Vec::new(),
         };
-        let sequence = disabled.is_none().then_some(running.sequence);
-        let history = sequence.map(|_| history.policies.clone()).unwrap_or_default();
-        Ok(Self { sequence, disabled, files: read_files(node, sequence)?, history })
+        Ok(Self { files, history })
+    }
+
+    fn sequence(&self) -> Option<u64> {
+        self.history.first().map(|running| running.sequence)
     }
 
     /// Returns `None` if there is no policy, or only a newer release can compile it.
@@ -421,9 +381,8 @@ impl PolicyClient {
         files: &[PolicyFile],
         replaces: Option<u64>,
     ) -> ApplyPolicyRequest {
-        // A server without a history may not know the field.
         let who = self.who.to_string_lossy().into_owned();
-        let who = Some(who).filter(|who| replaces.is_some() && !who.is_empty());
+        let who = Some(who).filter(|who| !who.is_empty());
         ApplyPolicyRequest {
             origin,
             files: files.to_vec(),
@@ -444,12 +403,9 @@ impl PolicyClient {
     }
 
     fn watch_rollback_request(&self, guarded: &GuardedChange) -> ApplyPolicyRequest {
-        let GuardedChange { watch, previous, previous_files } = guarded;
+        let GuardedChange { previous, previous_files, .. } = guarded;
         let request = self.rollback_request(*previous, previous_files, previous + 1);
-        ApplyPolicyRequest {
-            watch: watch.is_recorded().then_some(WatchStatus::RolledBack),
-            ..request
-        }
+        ApplyPolicyRequest { watch: Some(WatchStatus::RolledBack), ..request }
     }
 
     fn submit(&self, request: &ApplyPolicyRequest) -> AdminResult<PolicyApplied> {
@@ -561,10 +517,6 @@ fn apply_warning(policy: &Policy) -> Option<String> {
 
 fn is_conflict(error: &AdminError) -> bool {
     matches!(error, AdminError::Refused(message) if message.starts_with(PolicyConflict::PREFIX))
-}
-
-fn lacks_history(error: &AdminError) -> bool {
-    matches!(error, AdminError::Refused(message) if message.contains(PolicyConflict::NO_HISTORY))
 }
 
 fn refuse(problem: &str) -> ExitCode {

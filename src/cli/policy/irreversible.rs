@@ -7,19 +7,14 @@ use serde_json::{Value, json};
 
 use crate::admin::bodies::{Deletion, DeletionList, DeletionsQuery, PolicyFile};
 use crate::cli::http::{AdminClient, AdminError};
-use crate::policy::{Change, IrreversibleEffect, Policy, format_duration};
+use crate::policy::{Change, IrreversibleEffect, Policy};
 
 use super::output::print_warning;
-use super::stored::UNKNOWN_PATH;
-
-const OLD_NODE: &str = "because not all nodes run 0.7.0 or later";
 
 /// What a server has said about the usage totals that a policy change deletes.
 pub(super) enum Deletions {
     /// No server was asked, or the request failed.
     Unknown,
-    /// The server runs a release that deletes totals at once, and cannot count them.
-    OldServer,
     Counted(DeletionList),
 }
 
@@ -36,9 +31,6 @@ impl Deletions {
         let query = DeletionsQuery { files: files.collect(), delete_now };
         let reason = match node.post("/v1/policy/deletions", &query) {
             Ok((list, _)) => return Self::Counted(list),
-            Err(AdminError::Refused(message)) if message.starts_with(UNKNOWN_PATH) => {
-                return Self::OldServer;
-            }
             Err(AdminError::Refused(message)) => message,
             Err(AdminError::Unreachable(error)) => error.to_string(),
         };
@@ -59,7 +51,7 @@ impl Deletions {
     pub(super) fn as_json(&self) -> Value {
         match self {
             Self::Counted(list) => json!(list.deletions),
-            Self::Unknown | Self::OldServer => Value::Null,
+            Self::Unknown => Value::Null,
         }
     }
 
@@ -89,7 +81,7 @@ impl Deletions {
                 |deletion: &&Deletion| !changes.iter().any(|change| concerns(change, deletion));
             for deletion in list.deletions.iter().filter(is_earlier) {
                 let place = format!("{}.{}", deletion.api, limit_name(deletion));
-                let message = deletion_text(deletion, list);
+                let message = deletion_text(deletion);
                 lines.push(format!("irreversible: in `{place}`, {message}\n"));
             }
         }
@@ -101,21 +93,16 @@ impl Deletions {
         let mut effects = Vec::new();
         if let Self::Counted(list) = self {
             for deletion in list.deletions.iter().filter(|deletion| concerns(change, deletion)) {
-                effects.push((IrreversibleEffect::DELETION, deletion_text(deletion, list)));
+                effects.push((IrreversibleEffect::DELETION, deletion_text(deletion)));
             }
         }
 
         for effect in &change.irreversible {
-            let message = match (effect, self) {
-                (IrreversibleEffect::ShorterKeep(_), Self::Counted(_)) => continue,
-                (IrreversibleEffect::ShorterKeep(keep), Self::OldServer) => format!(
-                    "all usage totals older than {} will be deleted immediately, {OLD_NODE}; a \
-                     rollback does not bring them back",
-                    format_duration(*keep)
-                ),
-                _ => effect.to_string(),
-            };
-            effects.push((effect.name(), message));
+            let is_counted =
+                matches!((effect, self), (IrreversibleEffect::ShorterKeep(_), Self::Counted(_)));
+            if !is_counted {
+                effects.push((effect.name(), effect.to_string()));
+            }
         }
         effects
     }
@@ -129,14 +116,12 @@ fn concerns(change: &Change, deletion: &Deletion) -> bool {
     change.section == "limit" && change.api == deletion.api && change.name == limit_name(deletion)
 }
 
-fn deletion_text(deletion: &Deletion, list: &DeletionList) -> String {
+fn deletion_text(deletion: &Deletion) -> String {
     let Deletion { totals, ended_before, at, .. } = deletion;
     let noun = if *totals == 1 { "total" } else { "totals" };
-    let lost = "a rollback does not bring them back";
     let when = match at {
         Some(at) => format!("at {at}; restoring the longer `keep` before then keeps them"),
-        None if list.has_grace_period => format!("immediately; {lost}"),
-        None => format!("immediately, {OLD_NODE}; {lost}"),
+        None => "immediately; a rollback does not bring them back".to_owned(),
     };
     format!("{totals} usage {noun} (windows that end before {ended_before}) will be deleted {when}")
 }

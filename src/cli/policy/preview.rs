@@ -4,7 +4,6 @@ use serde_json::{Value, json};
 
 use crate::admin::bodies::PolicyTrafficReport;
 use crate::cli::http::AdminClient;
-use crate::cli::legacy::with_diff_fields;
 use crate::policy::{
     self, Change, ChangeKind, CounterEffect, Policy, RenamedAttribute, RequiredAttribute,
 };
@@ -59,7 +58,7 @@ impl<'p> Preview<'p> {
 
     pub(super) fn changes_as_json(&self) -> Vec<Value> {
         let as_json = |change| {
-            let mut json = with_diff_fields(change_as_json(change), change, self.old, self.new);
+            let mut json = change_as_json(change);
             json["irreversible"] = self.deletions.effects_as_json(change);
             json
         };

@@ -9,9 +9,9 @@ use crate::admin::bodies::{
     PolicyFile, PolicyFiles, PolicyHistoryEntry, PolicyHistoryReport, WatchStatus,
 };
 use crate::admin::humanize::printable_label;
-use crate::cli::http::{AdminClient, AdminError, AdminResult};
+use crate::cli::fail;
+use crate::cli::http::{AdminClient, AdminResult};
 use crate::cli::text::{or_dash, table};
-use crate::cli::{fail, warn};
 use crate::policy::{Policy, Source};
 
 use super::loading::{PolicyError, compile, load};
@@ -22,31 +22,15 @@ pub(super) const RUNNING: &str = "running";
 /// The start of a rollback's origin, by which later commands recognize one.
 pub(super) const ROLLBACK_ORIGIN: &str = "rollback to policy";
 
-/// How a server's error message starts if the server does not have a route.
-pub(super) const UNKNOWN_PATH: &str = "there is no path";
-
-/// How the error message starts if a server accepts policies, but is too old to return them.
-const WRONG_METHOD: &str = "the method of";
-
 /// The shortest prefix that selects a version.
 const VERSION_DIGITS_MIN: usize = 6;
 
 pub(super) fn read_history(node: &AdminClient) -> AdminResult<PolicyHistoryReport> {
-    node.get("/v1/policy/history").map_err(|error| match error {
-        AdminError::Refused(message) if message.starts_with(UNKNOWN_PATH) => AdminError::Refused(
-            "the server runs an older release, which has no policy history; upgrade it first"
-                .to_owned(),
-        ),
-        other => other,
-    })
+    node.get("/v1/policy/history")
 }
 
 pub(super) fn print_history(node: &AdminClient) -> ExitCode {
-    node.show(read_history(node), |PolicyHistoryReport { policies, disabled }| {
-        if let Some(reason) = disabled {
-            warn(&format!("policy changes are not recorded yet: {reason}"));
-        }
-
+    node.show(read_history(node), |PolicyHistoryReport { policies, .. }| {
         let has_watches = policies.iter().any(|entry| entry.watch.is_some());
         let watch_title = if has_watches { "WATCH" } else { "" };
         let titles = ["NUMBER", "VERSION", "APPLIED", "AUTHOR", "ORIGIN", watch_title];
@@ -131,19 +115,6 @@ pub(super) fn read_files(
     let query = sequence.map_or(String::new(), |sequence| format!("?sequence={sequence}"));
     let answer = node.get::<PolicyFiles>(&format!("/v1/policy{query}"));
     Ok(answer.map_err(|error| error.print(node))?.0.files)
-}
-
-/// Returns the files of the running policy of a server that has no history. The oldest releases
-/// cannot return their policy, which gives a warning and no files.
-pub(super) fn read_old_files(node: &AdminClient) -> Result<Vec<PolicyFile>, ExitCode> {
-    match node.get::<PolicyFiles>("/v1/policy") {
-        Ok((policy, _)) => Ok(policy.files),
-        Err(AdminError::Refused(message)) if message.starts_with(WRONG_METHOD) => {
-            warn("cannot compare with the running policy, which the server is too old to return");
-            Ok(Vec::new())
-        }
-        Err(error) => Err(error.print(node)),
-    }
 }
 
 pub(super) fn compile_files(files: &[PolicyFile]) -> Result<Policy, PolicyError> {

@@ -6,7 +6,6 @@
 mod finding;
 mod judgement;
 mod keys;
-mod legacy;
 mod scope;
 
 #[cfg(test)]
@@ -18,20 +17,16 @@ use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::admin::bodies::{
-    PolicyOutcomes, PolicyOutcomesReport, PolicyTrafficReport, WatchStatus,
-};
+use crate::admin::bodies::{PolicyOutcomes, PolicyOutcomesReport, PolicyTrafficReport};
 use crate::cli::http::{AdminClient, AdminError};
 use crate::cli::text::duration;
 use crate::clock::SystemClock;
 use crate::policy::Policy;
 
 use super::output::print_warning;
-use super::stored::UNKNOWN_PATH;
 
 use finding::Finding;
 use judgement::{Evidence, total_checks};
-use legacy::ObservedTraffic;
 use scope::Scope;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -45,8 +40,6 @@ const FINAL_RETRIES_MAX: usize = 6;
 pub(super) struct Watch {
     duration: Duration,
     scope: Scope,
-    /// `Some` if the servers are too old to sample keys.
-    legacy: Option<ObservedTraffic>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -82,47 +75,21 @@ fn read_outcomes(node: &AdminClient, api: &str) -> Result<PolicyOutcomesReport, 
 }
 
 impl Watch {
-    /// Prepares to watch the change from `old` to `new`. Call it before the change, because older
-    /// servers keep no baseline.
-    pub(super) fn new(
-        duration: Duration,
-        node: &AdminClient,
-        old: &Policy,
-        new: &Policy,
-    ) -> Result<Self, AdminError> {
-        let legacy = match read_outcomes(node, "") {
-            Ok(_) => None,
-            Err(AdminError::Refused(message))
-                if message.starts_with(UNKNOWN_PATH)
-                    || message.starts_with(WatchStatus::UNSUPPORTED) =>
-            {
-                print_warning(
-                    "a server runs an older release, so the watch compares only each API's share \
-                     of failed requests, and cannot be resumed",
-                );
-                Some(ObservedTraffic::new(&read_traffic(node)?))
-            }
-            Err(error) => return Err(error),
-        };
-        Ok(Self { duration, scope: Scope::new(old, new), legacy })
-    }
-
-    /// Returns whether the servers' history can record the watch.
-    pub(super) fn is_recorded(&self) -> bool {
-        self.legacy.is_none()
+    /// Prepares to watch the change from `old` to `new`.
+    pub(super) fn new(duration: Duration, old: &Policy, new: &Policy) -> Self {
+        Self { duration, scope: Scope::new(old, new) }
     }
 
     pub(super) fn announcement(&self) -> String {
         format!(
             "watching for {}, to roll back if the change harms callers; if you stop this command, \
-             the policy stays{}",
+             the policy stays, and repeating the command resumes the watch",
             duration(self.duration.as_nanos().try_into().unwrap_or(u64::MAX)),
-            if self.is_recorded() { ", and repeating the command resumes the watch" } else { "" }
         )
     }
 
     /// Watches the policy with this version and sequence number until it fails or the time is up.
-    pub(super) fn run(&mut self, node: &AdminClient, version: &str, sequence: u64) -> WatchOutcome {
+    pub(super) fn run(&self, node: &AdminClient, version: &str, sequence: u64) -> WatchOutcome {
         let started_nanos = SystemClock::raw();
         let elapsed = || Duration::from_nanos(SystemClock::raw().saturating_sub(started_nanos));
         let mut final_retries = 0;
@@ -153,26 +120,12 @@ impl Watch {
 
     /// Returns `None` if another change has replaced the policy.
     fn poll(
-        &mut self,
+        &self,
         node: &AdminClient,
         version: &str,
         sequence: u64,
         is_final: bool,
     ) -> Result<Option<Observation>, AdminError> {
-        if let Some(traffic) = &mut self.legacy {
-            let report = read_traffic(node)?;
-            if report.sequence > sequence {
-                return Ok(None);
-            }
-            traffic.add(report, version);
-            return Ok(Some(Observation {
-                finding: traffic.judge(&self.scope),
-                checks: total_checks(&traffic.sum),
-                rises: Vec::new(),
-                missing_nodes: traffic.missing_nodes.clone(),
-            }));
-        }
-
         let mut before: Option<PolicyOutcomes> = None;
         let mut after = PolicyOutcomes::default();
         let mut missing_nodes = BTreeSet::new();

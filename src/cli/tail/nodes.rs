@@ -219,9 +219,6 @@ fn is_loopback(address: &str) -> bool {
 fn subscribe(client: &AdminClient, query: &TailQuery) -> Result<(TailStart, Stream), String> {
     let mut stream = client.post_for_stream("/v1/tail", query).map_err(|error| match error {
         AdminError::Unreachable(error) => format!("it is unreachable: {error}"),
-        AdminError::Refused(reason) if reason.starts_with("there is no path") => {
-            "`tail` requires version 0.7.0 or later, but the node runs an older version".to_owned()
-        }
         // The usual text goes on to warn about a change, which this request is not.
         AdminError::Refused(reason) if reason.starts_with("no response") => {
             reason.split(';').next().unwrap_or_default().to_owned()

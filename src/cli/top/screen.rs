@@ -108,8 +108,10 @@ impl Screen {
     /// Describes the decision latency and the rate of each decision path. Empty if there were no
     /// checks.
     fn decision_lines(&self) -> Vec<String> {
-        let answers = self.report.answers.as_ref().filter(|answers| !answers.ways.is_empty());
-        let Some(answers) = answers else { return Vec::new() };
+        let answers = &self.report.answers;
+        if answers.ways.is_empty() {
+            return Vec::new();
+        }
 
         let [p50, p99] = answers.percentiles();
         let mut times = vec![format!("median {p50}"), format!("99th percentile {p99}")];
@@ -306,7 +308,7 @@ fn table_with_header<const N: usize>(
 
 fn stage_table(stages: Option<&StageReport>) -> String {
     let Some(stages) = stages else {
-        return "only a cluster of release 0.6.0 or later reports stages".to_owned();
+        return "only a cluster reports stages".to_owned();
     };
     let [recent, average] = StageReport::PERIODS;
     let rows = stages.rows.iter().map(|row| {

@@ -107,10 +107,8 @@ fn an_invalid_variable_is_named() {
     }
 
     // A flag overrides its variable.
-    for flag in ["--token-file=", "--admin-token-file="] {
-        let output = run(command(["status", flag]).env("TOLLKEEPER_TOKEN_FILE", "token"));
-        assert!(output.code == 2 && !output.stderr.contains("TOLLKEEPER_"), "{output:?}");
-    }
+    let output = run(command(["status", "--token-file="]).env("TOLLKEEPER_TOKEN_FILE", "token"));
+    assert!(output.code == 2 && !output.stderr.contains("TOLLKEEPER_"), "{output:?}");
 }
 
 /// Regression: these errors did not say what was wrong with the file or the directory.

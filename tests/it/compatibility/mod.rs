@@ -2,7 +2,6 @@
 
 mod downgrade;
 pub(crate) mod feature_gates;
-mod old_names;
 pub(crate) mod redis_upgrade;
 pub(crate) mod releases;
 mod surface;

@@ -308,3 +308,15 @@ fn invalid_http2_bytes_close_the_connection() {
     drop(held);
     daemon.assert_serves();
 }
+
+/// The importer would rename this API and this attribute, but a stored policy may have them.
+#[test]
+fn an_api_and_an_attribute_may_be_named_like_keys_of_a_policy() {
+    let directory = Directory::new("envoy-key-names");
+    let policy = "schema = 1\n[api.limit.limit]\nnever = { per = ['tiers'], level = 1 }\n";
+    let daemon = serve_policy(&directory.write("policy.toml", policy), &[]);
+    let mut client = Client::connect(&daemon);
+    let codes =
+        ["a", "b", "a"].map(|tier| client.check("limit", &[descriptor(&[("tiers", tier)])]).code);
+    assert_eq!(codes, [OK, OK, OVER_LIMIT]);
+}

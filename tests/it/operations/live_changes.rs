@@ -627,7 +627,7 @@ fn on_a_public_admin_address_changes_need_a_token() {
     assert!(allowed.starts_with("HTTP/1.1 200"), "{allowed}");
     let refused = set(&locked, &[]);
     assert!(refused.code == 2 && refused.stderr.contains("Bearer"), "{refused:?}");
-    assert_eq!(set(&locked, &["--admin-token-file", &token]).code, 0);
+    assert_eq!(set(&locked, &["--token-file", &token]).code, 0);
     let short = directory.write("short", "abc");
     let never = run(&mut command([
         "serve",

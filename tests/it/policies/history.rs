@@ -1,15 +1,14 @@
 //! Tests `policy history`, `policy rollback` and the safety checks of `policy apply`.
 
 use std::ffi::OsStr;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::io::{BufRead, BufReader};
+use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tollkeeper::admin::bodies::PolicyConflict;
 use tollkeeper_testkit::{
     Daemon, Directory, Fleet, Output, StartingDaemon, binary, command, command_for, http, run,
     until,
@@ -763,46 +762,4 @@ fn an_author_from_the_environment_need_not_be_utf8() {
     let history =
         run(&mut command(["policy", "history", "--admin", &admin])).assert_success().stdout;
     assert!(history.contains("ren\u{fffd}"), "{history}");
-}
-
-/// Forwards one request to `admin`, but refuses a precondition as a cluster without a history does.
-fn forward_without_history(mut stream: &TcpStream, admin: SocketAddr) {
-    let mut reader = BufReader::new(stream);
-    let lines = reader.by_ref().lines().map(Result::unwrap);
-    let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-    let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
-    let body = std::io::read_to_string(reader.take(length.unwrap_or(0))).unwrap();
-
-    let response = if body.contains("\"replaces\"") {
-        let error =
-            json!({ "error": { "code": "conflict", "message": PolicyConflict::NO_HISTORY } });
-        format!("HTTP/1.1 409 Conflict\r\nconnection: close\r\n\r\n{error}")
-    } else {
-        let request = format!("{}\r\nconnection: close\r\n\r\n{body}", head.join("\r\n"));
-        http::send(admin, request.as_bytes())
-    };
-    stream.write_all(response.as_bytes()).unwrap();
-}
-
-/// Regression: a plain apply failed at a follower that offered the history before its leader did.
-#[test]
-fn only_a_watch_needs_the_history_that_a_node_has_offered() {
-    let directory = Directory::new("policy-history-late");
-    let daemon = standalone(&directory);
-    let admin = daemon.admin;
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let follower = listener.local_addr().unwrap();
-    std::thread::spawn(move || {
-        for stream in listener.incoming() {
-            forward_without_history(&stream.unwrap(), admin);
-        }
-    });
-
-    assert_refused(
-        &apply(follower, &directory, 10, &["--watch", "1s"]),
-        "needs the policy history",
-    );
-    let applied = apply(follower, &directory, 20, &[]).assert_success();
-    assert!(applied.stdout.contains("`policy rollback` cannot undo"), "{applied:?}");
-    assert_eq!(running_text(admin), policy(20, "user"));
 }

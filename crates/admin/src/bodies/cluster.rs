@@ -28,7 +28,7 @@ pub struct NodeRequest {
     pub node: u64,
 }
 
-/// A request to remove a node. Unused fields are omitted, because older releases reject them.
+/// A request to remove a node.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RemoveNodeRequest {
@@ -55,7 +55,7 @@ pub struct TransferRequest {
     /// The new leader. `None` means the best node that has caught up.
     #[serde(default)]
     pub node: Option<u64>,
-    /// How long to suspend leader priorities. Omitted by default, because older releases reject it.
+    /// How long to suspend leader priorities.
     #[serde(default, rename = "for", skip_serializing_if = "Option::is_none")]
     pub suspension: Option<String>,
 }
@@ -63,8 +63,7 @@ pub struct TransferRequest {
 #[derive(Serialize, Deserialize)]
 pub struct TransferResponse {
     pub leader: u64,
-    /// How long leader priorities are suspended. 0 from releases without priorities.
-    #[serde(default)]
+    /// How long leader priorities are suspended.
     pub priorities_suspended_seconds: u64,
 }
 

@@ -16,7 +16,7 @@ pub struct DeletionsQuery {
 #[derive(Serialize, Deserialize)]
 pub struct DeletionList {
     pub deletions: Vec<Deletion>,
-    /// False while a member of the cluster may run a release that deletes totals at once.
+    /// Always true.
     pub has_grace_period: bool,
 }
 

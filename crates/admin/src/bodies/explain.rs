@@ -76,11 +76,9 @@ pub struct LimitState {
     pub of: Option<u64>,
     pub used: Option<u64>,
     /// Units of open reservations. They are part of `used` as long as they count against the limit.
-    #[serde(default)]
     pub reserved: u64,
     /// Units forfeited with the quota shares of crashed nodes. They are part of `used`, although
     /// the customer may not have used them.
-    #[serde(default)]
     pub written_off: u64,
     /// Units left before the request.
     pub remaining: Option<u64>,

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
-use tollkeeper_engine::billing::totals::GapDirection;
 use tollkeeper_service::observe::denial_spans::DenierKind;
 
 /// A request to list totals or denials, or to erase a customer.
@@ -44,14 +43,11 @@ pub struct HistoryQuery {
 pub struct EraseResponse {
     pub totals: usize,
     /// Units in erased totals that were not final yet.
-    #[serde(default)]
     pub units_not_final: u64,
     /// The number of balances whose name and grant reasons were erased. `None` if a node is too old
     /// to support that, so that both remain.
-    #[serde(default)]
     pub balances: Option<usize>,
     /// The account that was erased along with the named identity.
-    #[serde(default)]
     pub account: Option<String>,
     /// The number of denial spans, on all nodes.
     pub denials: u64,
@@ -105,9 +101,8 @@ pub struct DenialList {
     /// Before this time, at least one node's history is incomplete.
     pub since: String,
     pub missing: Vec<MissingNode>,
-    /// Only on the first page. `None` from releases up to 0.5.0.
-    #[serde(default)]
-    pub unsearched: Option<Vec<UnsearchedCause>>,
+    /// Only on the first page.
+    pub unsearched: Vec<UnsearchedCause>,
     pub next: Option<String>,
 }
 
@@ -132,15 +127,11 @@ pub struct TotalRow {
     #[serde(rename = "complete")]
     pub is_complete: bool,
     /// The part of `units` that corrects earlier windows, which were already final.
-    #[serde(default)]
     pub carried: i64,
-    #[serde(default)]
     pub gaps: Vec<GapRow>,
     /// The part of `units` that comes from reservations that were never settled.
-    #[serde(default)]
     pub estimated: i64,
-    /// The combined direction of `gaps`.
-    #[serde(default)]
+    /// The combined direction of `gaps`. `None` if the total is complete.
     pub direction: Option<String>,
 }
 
@@ -152,13 +143,7 @@ pub struct GapRow {
     pub to: String,
     pub cause: String,
     /// How the total may be wrong: `too_low`, `too_high` or `both`.
-    #[serde(default = "unknown_direction")]
     pub direction: String,
-}
-
-/// Returns the direction to assume for release 0.4.0, which sends none.
-fn unknown_direction() -> String {
-    GapDirection::Both.name().to_owned()
 }
 
 /// A gap in which a limit may have served customers who have no total.
@@ -174,23 +159,17 @@ pub struct TotalList {
     /// The totals of one key are adjacent, oldest first.
     pub totals: Vec<TotalRow>,
     /// Gaps that may affect customers who have no row. Only on the first page.
-    #[serde(default)]
     pub gaps: Vec<LimitGap>,
     /// Disconnected nodes that may have deferred writes for the period, and since when.
-    #[serde(default)]
     pub away: BTreeMap<u64, String>,
     /// With `month`, when the last row is expected to become final. `None` if all are final.
-    #[serde(default)]
     pub final_at: Option<String>,
     /// With `ended_after`, the value to send in the next poll, after reading all pages.
-    #[serde(default)]
     pub next_ended_after: Option<String>,
     /// Set if `ended_after` reaches back beyond the retention period. Rows that ended before this
     /// time are gone.
-    #[serde(default)]
     pub expired_before: Option<String>,
     /// Reasons why an invoice may lack units although no gap shows it.
-    #[serde(default)]
     pub warnings: Vec<String>,
     /// The attributes that a row's `key` may contain.
     pub attributes: Vec<String>,

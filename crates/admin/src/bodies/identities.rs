@@ -54,7 +54,6 @@ pub struct IdentityReport {
     /// The effective tier.
     pub tier: Option<String>,
     /// The full hash, which an import accepts in place of the value.
-    #[serde(default)]
     pub id: String,
     /// Equals `tier` if an earlier release stored the tier with this identity, and the account has
     /// none.

@@ -59,7 +59,6 @@ pub struct OverrideSelector {
 pub struct OverrideList {
     pub overrides: Vec<OverrideReport>,
     /// The number of unexpired overrides in all APIs.
-    #[serde(default)]
     pub all: usize,
     /// The cursor of the next page, to be sent as `after`.
     pub next: Option<String>,
@@ -82,10 +81,8 @@ pub struct OverrideReport {
     /// Why the override has no effect under the current policy.
     pub problem: Option<String>,
     /// A hash of the API, limit and key.
-    #[serde(default)]
     pub id: String,
     /// Increases as overrides are set. If two overrides name one counter, the later one wins.
-    #[serde(default)]
     pub order: u64,
     /// The position of a stacked override, from 1. `None` if the override is not stacked.
     #[serde(skip_serializing_if = "Option::is_none")]

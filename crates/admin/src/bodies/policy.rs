@@ -26,7 +26,7 @@ pub struct PolicyFile {
     pub text: String,
 }
 
-/// The body of `POST /v1/policy`. Older servers reject the optional fields.
+/// The body of `POST /v1/policy`.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ApplyPolicyRequest {
@@ -68,7 +68,7 @@ pub struct PolicyApplied {
 pub struct PolicyHistoryReport {
     /// Newest first, so the first entry is the active policy.
     pub policies: Vec<PolicyHistoryEntry>,
-    /// Why the cluster does not record changes yet. `None` if it does.
+    /// Always `None`.
     pub disabled: Option<String>,
 }
 

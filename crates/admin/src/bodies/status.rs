@@ -10,7 +10,6 @@ pub struct Status {
     pub uptime_seconds: f64,
     /// Whether the client ports are still closed. A node of a new cluster waits for the cluster's
     /// policy, and reports the built-in one until then.
-    #[serde(default)]
     pub starting: bool,
     /// Whether the node is shutting down and accepts no new requests.
     pub draining: bool,
@@ -22,39 +21,30 @@ pub struct Status {
     pub inline_keys: Utilization,
     pub keys: Utilization,
     pub table_bytes: u64,
-    /// `None` from older servers.
-    #[serde(default)]
-    pub memory: Option<MemoryStatus>,
+    pub memory: MemoryStatus,
     /// Includes checks of inline limits.
     pub checks: CountAndRate,
     pub denials: CountAndRate,
     /// Attributes whose absence has caused denials.
     pub missing: Vec<MissingAttribute>,
     /// Conditions that an operator must act on, such as a full limit.
-    #[serde(default)]
     pub alarms: Vec<String>,
     /// Mismatches between the forward-auth settings and the policy.
-    #[serde(default)]
     pub warnings: Vec<String>,
     /// Possible mistakes in this node's checks that do not warrant an alarm.
-    #[serde(default)]
     pub notes: Vec<String>,
     /// Rules with the same code share an entry.
-    #[serde(default)]
     pub rules: Vec<RuleStatus>,
     /// Limits and rules that have not applied on this node under the current policy, although their
     /// API has had checks.
-    #[serde(default)]
     pub never_applied: Vec<UnmatchedTarget>,
     /// Failed authentications on all ports.
     pub wrong_tokens: u64,
     /// Connections of the binary protocol.
     pub connections: Utilization,
-    #[serde(default)]
     pub certificates: Vec<CertificateStatus>,
     /// Identifies the secret from which hashes and row ids are derived. The value is the same on
-    /// all nodes of a cluster, and after a restore. Empty from older servers.
-    #[serde(default)]
+    /// all nodes of a cluster, and after a restore.
     pub secret_fingerprint: String,
 }
 
@@ -109,7 +99,6 @@ pub struct MissingAttribute {
     pub attribute: String,
     pub denials: u64,
     /// The part of `denials` in which the attribute was present but invalid.
-    #[serde(default)]
     pub invalid: u64,
     /// The time since the last such denial, accurate to about a second.
     pub age_seconds: f64,
@@ -127,12 +116,10 @@ pub struct LimitStatus {
     pub keys: u64,
     pub keys_max: u64,
     pub denials: u64,
-    /// Checks that the limit decided. `None` from older servers.
-    #[serde(default)]
-    pub matched: Option<u64>,
-    /// Checks that skipped the limit for a missing attribute. `None` from older servers.
-    #[serde(default)]
-    pub skipped: Option<u64>,
+    /// Checks that the limit decided.
+    pub matched: u64,
+    /// Checks that skipped the limit for a missing attribute.
+    pub skipped: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -36,9 +36,8 @@ pub struct TopReport {
     /// The keys nearest to their quota, other than those in `denied`.
     pub nearest: Vec<OffenderRow>,
     /// The keys with the most checks.
-    #[serde(default)]
     pub busiest: Vec<OffenderRow>,
-    /// `None` on a standalone node, and from older servers.
+    /// `None` on a standalone node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stages: Option<StageReport>,
     /// Empty on a standalone node.
@@ -46,16 +45,14 @@ pub struct TopReport {
     /// Decisions from quota shares. `None` unless this is a cluster whose policy uses them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<ShareReport>,
-    /// `None` from older servers.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub answers: Option<DecisionReport>,
+    pub answers: DecisionReport,
     /// The profile of a standalone node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alone: Option<NodeProfile>,
 }
 
 /// The latency and decision paths of all nodes over the last ten seconds.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct DecisionReport {
     /// The median time from reading a request to deciding it. `None` if there were no requests.
     pub p50: Option<DurationRange>,
@@ -63,7 +60,7 @@ pub struct DecisionReport {
     /// The leader's median commit latency since it started.
     pub commit_p50_ns: Option<u64>,
     pub ways: Vec<DecisionPathRow>,
-    /// Nodes that are not included, because they do not respond or run an older release.
+    /// Nodes that are not included, because they do not respond.
     pub without: Vec<u64>,
 }
 
@@ -83,7 +80,7 @@ pub struct StageReport {
     pub dominant_recent: Option<StageRow>,
     /// The stage that dominates the last three minutes.
     pub dominant: Option<StageRow>,
-    /// Nodes that are not included, because they do not respond or run an older release.
+    /// Nodes that are not included, because they do not respond.
     pub without: Vec<u64>,
 }
 
@@ -133,7 +130,6 @@ pub struct OffenderRow {
     /// The maximum by which `score` overestimates the denials. `score` never underestimates them.
     pub error: u64,
     /// Whether the limit is in shadow mode for this key, so that the requests passed.
-    #[serde(default)]
     pub shadow: bool,
 }
 
@@ -150,10 +146,9 @@ pub struct NodeRow {
     /// How far the node's clock is ahead of the reporting node's.
     pub clock_offset_ms: Option<f64>,
     pub disk: Option<DiskReport>,
-    /// The number of counters. Unlike `profile`, every release reports it.
+    /// The number of counters.
     pub keys: Option<u64>,
     pub profile: Option<NodeProfile>,
-    /// Whether the node responds, but runs a release that sends no profile.
-    #[serde(default)]
+    /// Always false.
     pub is_older: bool,
 }

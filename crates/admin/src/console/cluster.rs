@@ -83,14 +83,7 @@ fn member_capacity_card(node: &NodeRow) -> Html {
     html! {
         section .card {
             h3 { (title) }
-            p .empty {
-                @if node.is_older {
-                    (render_message("This node runs an older release. Query it with `tollkeeper \
-                        status`."))
-                } @else {
-                    "This node has not reported its utilization."
-                }
-            }
+            p .empty { "This node has not reported its utilization." }
         }
     }
 }

@@ -53,7 +53,7 @@ fn current_activity(
             }
             (chart(&top.history))
         }
-        @if let Some(report) = &top.answers { (decisions::cards(report, top.stages.as_ref())) }
+        (decisions::cards(&top.answers, top.stages.as_ref()))
         (share_stats(top))
         (offenders(request, top, OFFENDERS_MAX))
         (overrides(request, &[], &|_| true))

@@ -27,7 +27,7 @@ impl MissingNode {
                  0"
                 .to_owned()
             }
-            _ => "the node is not responding, or runs an older version".to_owned(),
+            _ => "the node is not responding".to_owned(),
         };
         Self { node, why: reason }
     }
@@ -79,7 +79,7 @@ pub(crate) async fn denials(port: &AdminPort, request: HttpRequest) -> HttpResul
         dropped: page.dropped,
         since: format_timestamp(page.since),
         missing,
-        unsearched: Some(unsearched),
+        unsearched,
         next: page.next.as_ref().map(format_cursor),
     }))
 }

@@ -10,7 +10,6 @@ use tollkeeper_engine::quota::UNITS_MAX;
 use tollkeeper_policy::{HASH, Handle, Policy, REQUESTS, Request, SlotUse, parse_hash};
 
 use super::json::{Fields, excerpt, invalid_field};
-use super::legacy;
 use super::response::HttpError;
 
 pub(super) const FIELDS: [&str; 6] = ["api", "method", "path", "class", "attributes", "cost"];
@@ -66,8 +65,7 @@ impl<'b> CheckRequest<'b> {
 
     /// Parses a check. The caller must first remove any fields of its own, because unknown fields
     /// are an error.
-    pub fn from_fields(mut fields: Fields) -> Result<Self, HttpError> {
-        legacy::rename_costs(&mut fields)?;
+    pub fn from_fields(fields: Fields) -> Result<Self, HttpError> {
         let mut fields = fields.reject_unknown(&FIELDS)?;
         Ok(Self {
             api: fields.take_required_text("api")?.into(),

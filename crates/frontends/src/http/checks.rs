@@ -22,7 +22,6 @@ use crate::effects::{AmendResponse, Effects};
 
 use super::check_request::{CheckRequest, fast_parse};
 use super::json::{Fields, excerpt, invalid_field, permit_id};
-use super::legacy;
 use super::report::CheckReport;
 use super::request::HttpRequest;
 use super::response::{HttpError, HttpResponse, HttpResult, respond_json, respond_raw_json};
@@ -302,7 +301,6 @@ pub(super) fn amendments_response(
 /// split chain, `limit` also covers the later limits of the chain, unless `only` is set.
 pub(super) async fn adjust<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
     let mut fields = Fields::parse(&request.body)?;
-    legacy::rename_units(&mut fields)?;
     let name = fields.take_text("limit")?;
     let is_single_limit = take_only(&mut fields, name.as_deref())?;
     let by = take_by(&mut fields)?;

@@ -15,7 +15,6 @@
 //! | `hosts` | rejects requests that a web page may have sent |
 //! | `response`, `error_report` | build responses and errors |
 //! | `check_request`, `json` | parse a check from JSON |
-//! | `legacy` | accepts old JSON field names |
 //! | `checks` | handles checks, reports and adjustments |
 //! | `permits` | releases and renews permits |
 //! | `reservations` | handles reservations |
@@ -62,8 +61,6 @@ pub mod response;
 pub mod check_request;
 
 pub mod json;
-
-mod legacy;
 
 pub mod checks;
 

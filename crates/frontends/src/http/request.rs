@@ -12,6 +12,7 @@ use crate::access::Access;
 use crate::endpoints::Peer;
 
 use super::headers::Headers;
+use super::json::excerpt;
 use super::response::HttpError;
 
 /// Everything in a request except the body. It is passed in a `Box`, because every future that
@@ -72,9 +73,21 @@ impl HttpRequest {
 
     /// Returns the decoded value of a query parameter. A parameter without `=` has an empty value.
     pub fn parameter(&self, name: &str) -> Option<Vec<u8>> {
+        self.parameters().find(|(found, _)| *found == name).map(|(_, value)| percent_decoded(value))
+    }
+
+    /// Fails if the query has a parameter that is not in `allowed`.
+    pub fn reject_unknown_parameters(&self, allowed: &[&str]) -> Result<(), HttpError> {
+        let mut names = self.parameters().map(|(name, _)| name);
+        let Some(unknown) = names.find(|name| !allowed.contains(name)) else { return Ok(()) };
+        let (unknown, allowed) = (excerpt(unknown), allowed.join(", "));
+        let message = format!("unknown query parameter `{unknown}`: choose one of {allowed}");
+        Err(HttpError::bad_request("BAD_REQUEST", message))
+    }
+
+    fn parameters(&self) -> impl Iterator<Item = (&str, &str)> {
         let pairs = self.head.uri.query().unwrap_or_default().split('&');
-        let mut pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-        pairs.find(|(found, _)| *found == name).map(|(_, value)| percent_decoded(value))
+        pairs.filter(|pair| !pair.is_empty()).map(|pair| pair.split_once('=').unwrap_or((pair, "")))
     }
 }
 

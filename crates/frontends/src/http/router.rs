@@ -51,11 +51,6 @@ pub trait Port: Sized + 'static {
 
     const LIMITS: PortLimits;
 
-    /// Maps a path from an earlier release to its current route.
-    fn canonical_path(path: &str) -> &str {
-        path
-    }
-
     /// Returns the principals currently in effect.
     fn principals(&self) -> Arc<Principals>;
 
@@ -143,7 +138,7 @@ pub(super) fn reads_body<P: Port>(head: &Head) -> bool {
 }
 
 fn find_route<P: Port>(head: &Head) -> Result<&'static HttpRoute<P>, HttpError> {
-    find(P::ROUTES, head.method.as_str(), P::canonical_path(head.uri.path()))
+    find(P::ROUTES, head.method.as_str(), head.uri.path())
 }
 
 /// Removes flags, permissions, addresses and API names from an error that a proxy may relay to its

@@ -8,7 +8,6 @@ mod address;
 mod cluster;
 mod defaults;
 mod error;
-mod legacy;
 mod macros;
 mod network;
 mod parse;
@@ -31,7 +30,6 @@ pub use defaults::{
     WORKERS_MAX,
 };
 pub use error::ConfigError;
-pub use legacy::IGNORED_KEYS;
 pub use network::ClientPort;
 pub use parse::host_and_port;
 pub use sections::{CapacityConfig, HistoryConfig, HttpConfig, RedisConfig, SocketConfig};
@@ -271,14 +269,13 @@ mod tests {
         assert_eq!(interval("90s"), Ok(Duration::from_secs(90)));
         assert_eq!(interval("500ms"), Ok(Duration::from_millis(500)));
         assert_eq!(interval("2 minutes"), Ok(Duration::from_secs(120)));
-        for wrong in ["60", "2d", "", "s", "-1s", "1.5s", "25h", "99ms", "99999999999999999999s"] {
+        for wrong in
+            ["60", "5m", "2d", "", "s", "-1s", "1.5s", "25h", "99ms", "99999999999999999999s"]
+        {
             let error = interval(wrong).unwrap_err().to_string();
             let expected = "`snapshot-interval` must be a duration from 100ms to 1day, but is `";
             assert!(error.starts_with(expected), "{error}");
         }
-        assert_eq!(interval("5m"), Ok(Duration::from_secs(300)));
-        assert_eq!(interval("1440m"), interval("24h"));
-        assert!(interval("1441m").is_err() && interval("0m").is_err() && interval("m").is_err());
     }
 
     #[test]

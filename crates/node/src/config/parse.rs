@@ -20,13 +20,12 @@ use super::defaults::{
 };
 use super::defaults::{HISTORY_BYTES_MAX, HISTORY_BYTES_MAX_LOWEST, HISTORY_DAYS_MAX};
 use super::error::ConfigError;
-use super::legacy;
 use super::settings::Settings;
 use super::size;
 
 pub(super) fn snapshot_interval(text: &str) -> Result<Duration, ConfigError> {
     let allowed = SNAPSHOT_INTERVAL_MIN..=SNAPSHOT_INTERVAL_MAX;
-    duration("snapshot-interval", "a duration", &legacy::snapshot_interval(text), allowed)
+    duration("snapshot-interval", "a duration", text, allowed)
 }
 
 /// Validates the name of the certificate that may create a cluster.

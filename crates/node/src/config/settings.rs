@@ -25,13 +25,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::ValueEnum;
-use serde::Deserialize;
-use toml::de::{DeTable, Deserializer};
+use toml::de::DeTable;
 
 use super::address::{ListenAddress, deserialize_tcp_address, parse_tcp_address};
 use super::defaults::{ADMIN, CONNECTIONS_MAX, HISTORY_DAYS, KEYS_MAX, LISTEN, PEER_LISTEN};
 use super::error::ConfigError;
-use super::legacy::IGNORED_KEYS;
 use super::macros::settings;
 use super::size;
 
@@ -348,15 +346,9 @@ impl RawSettings {
     /// Fails if `text` is invalid. The message quotes the offending line.
     #[inline]
     pub fn parse(name: &str, text: &str) -> Result<Self, ConfigError> {
-        let settings = DeTable::parse(text).and_then(|mut table| {
-            for key in IGNORED_KEYS {
-                table.get_mut().remove(key);
-            }
-            Self::deserialize(Deserializer::from(table))
-        });
-        settings.map_err(|mut error| {
-            error.set_input(Some(text));
-            ConfigError::File { name: name.to_owned(), message: error.to_string() }
+        toml::from_str(text).map_err(|error| ConfigError::File {
+            name: name.to_owned(),
+            message: error.to_string(),
         })
     }
 

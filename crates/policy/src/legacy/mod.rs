@@ -1,8 +1,6 @@
-//! Compatibility with the data, policies and clients of earlier releases.
+//! Compatibility with the data and policies of earlier releases.
 
 mod format_2;
-
-pub(super) mod names;
 
 #[cfg(test)]
 mod tests;

@@ -131,7 +131,7 @@ impl<'a> ApiView<'a> {
 }
 
 /// Judges the errors of each protocol, and whether the changed APIs had enough checks.
-pub(super) fn judge_traffic(
+fn judge_traffic(
     scope: &Scope,
     before: Option<&TrafficCounts>,
     after: &TrafficCounts,

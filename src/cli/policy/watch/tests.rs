@@ -19,7 +19,7 @@ const LIMITS: [(&str, &str); 3] = [("shop", "items"), ("shop", "checkout"), ("au
 /// The quota per ten seconds of the old policy.
 const QUOTA: u64 = 30;
 
-pub(super) fn compile(body: &str) -> Policy {
+fn compile(body: &str) -> Policy {
     let text = format!("schema = 1\n{body}");
     loading::compile(&[Source { name: "p.toml", text: &text }]).unwrap()
 }

@@ -16,8 +16,7 @@ use super::{CheckRequest, Target};
 /// The maximum number of fields in an object. This bounds the quadratic check for duplicates.
 const FIELDS_MAX: usize = 32;
 
-/// Returns `None` if the body is invalid, or has a legacy field name, a fractional number or too
-/// many attributes.
+/// Returns `None` if the body is invalid, or has a fractional number or too many attributes.
 pub(in crate::http) fn parse(body: &[u8]) -> Option<CheckRequest<'_>> {
     let mut json = serde_json::Deserializer::from_str(core::str::from_utf8(body).ok()?);
     let check = json.deserialize_map(CheckVisitor).ok()?;
