@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::bulk::export::{self, Format};
 use crate::bulk::{
-    BatchClient, Feedback, Import, ImportError, ImportProgress, RecordKind, STDIO_PATH,
+    BatchClient, Encoding, Feedback, Import, ImportError, ImportProgress, RecordKind, STDIO_PATH,
     ServerError, input_name, read_text,
 };
 
@@ -30,6 +30,9 @@ pub(super) struct ImportArgs {
     /// File to import (CSV with a header, or JSON lines), or `-` for standard input
     #[arg(value_name = "FILE")]
     path: PathBuf,
+    /// Encoding of the file, such as windows-1252, unless it has a byte order mark
+    #[arg(long, value_name = "NAME", default_value = "utf-8")]
+    encoding: Encoding,
     #[command(flatten)]
     options: Import,
     #[command(flatten)]
@@ -49,7 +52,7 @@ impl ImportArgs {
         progress: &mut ImportProgress,
     ) -> Result<(), ImportError> {
         let file = &input_name(&self.path);
-        let text = read_text(&self.path, file, warn)
+        let text = read_text(&self.path, self.encoding, warn)
             .map_err(|error| ImportError::Unreadable { file: file.clone(), error })?;
         self.options.run::<K>(file, &text, author, &mut connect::<K>(&self.node)?, progress)
     }

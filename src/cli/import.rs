@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 
+use crate::bulk::Encoding;
 use crate::engine::cold_sort::ColdSort;
 use crate::import::{EnvoyFiles, OverrunMode};
 use crate::policy::Source;
@@ -36,6 +37,9 @@ pub(super) struct ImportEnvoy {
     /// Domain for rules that do not specify one, as in the values of some Helm charts
     #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     domain: Option<String>,
+    /// Encoding of the files, such as windows-1252, unless they have a byte order mark
+    #[arg(long, value_name = "NAME", default_value = "utf-8")]
+    encoding: Encoding,
     /// Exit 2 without printing a policy if a rule would be skipped or change its meaning
     #[arg(long)]
     strict: bool,
@@ -87,7 +91,8 @@ impl ImportEnvoy {
         let mut left = INPUT_BYTES_MAX;
         for path in &self.paths {
             for path in yaml_files(path).map_err(|error| unreadable(path, error))? {
-                let text = read_text(&path, &mut left).map_err(|error| unreadable(&path, error))?;
+                let text = read_text(&path, self.encoding, &mut left)
+                    .map_err(|error| unreadable(&path, error))?;
                 texts.push((path.display().to_string(), text));
             }
         }
@@ -112,22 +117,14 @@ fn yaml_files(path: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// Reads a file, and subtracts its size from the budget `left`. Besides UTF-8, accepts UTF-16 with
-/// a byte order mark, which is how PowerShell saves the output of `kubectl`.
-fn read_text(path: &Path, left: &mut u64) -> io::Result<String> {
+/// Reads a file, and subtracts its size from the budget `left`.
+fn read_text(path: &Path, encoding: Encoding, left: &mut u64) -> io::Result<String> {
     let input: Box<dyn Read> =
         if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
-    let mut bytes = Vec::new();
-    input.take(*left + 1).read_to_end(&mut bytes)?;
-    *left = left.checked_sub(bytes.len() as u64).ok_or_else(|| {
+    let mut input = input.take(*left + 1);
+    let text = encoding.decode(&mut input);
+    *left = input.limit().checked_sub(1).ok_or_else(|| {
         io::Error::other(format!("the input files exceed {INPUT_BYTES_MAX} bytes in total"))
     })?;
-
-    let unit: fn([u8; 2]) -> u16 = match bytes[..] {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => return String::from_utf8(bytes).map_err(io::Error::other),
-    };
-    let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
-    String::from_utf16(&units).map_err(io::Error::other)
+    text
 }

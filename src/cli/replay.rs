@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 
 use crate::access_log::{Pattern, Zone};
+use crate::bulk::Encoding;
 use crate::policy::ProxyNetwork;
 use crate::replay::{Outcome, Replay, ReplayError, Report, gate, page, text};
 
@@ -90,6 +91,10 @@ pub(super) struct ReplayArgs {
     /// Load overrides from this file, in the format of `override import`
     #[arg(long, value_name = "FILE")]
     overrides: Option<PathBuf>,
+    /// Encoding of --identities and --overrides, such as windows-1252, unless they have a byte order
+    /// mark. Does not apply to logs
+    #[arg(long, value_name = "NAME", default_value = "utf-8")]
+    encoding: Encoding,
     /// Load identities and overrides from this backup, before applying --identities and --overrides
     #[arg(long, value_name = "FILE")]
     backup: Option<PathBuf>,
@@ -150,6 +155,7 @@ impl ReplayArgs {
             day_first: self.day_first,
             identities: self.identities.clone(),
             overrides: self.overrides.clone(),
+            encoding: self.encoding,
             backup: self.backup.clone(),
             html: self.html.clone(),
             decisions: self.decisions.clone(),

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use tollkeeper_policy::printable;
+use tollkeeper_policy::{display_width, padding, printable};
 
 pub use tollkeeper_service::operator::printable_label;
 
@@ -109,8 +109,8 @@ pub fn rate(rate: f32) -> String {
 /// `numbers` are right-aligned.
 pub fn table<const N: usize>(rows: &[[String; N]], numbers: &[usize]) -> String {
     let rows: Vec<_> = rows.iter().map(|row| row.each_ref().map(|cell| printable(cell))).collect();
-    let chars = |cell: &str| cell.chars().count();
-    let width = |column: usize| rows.iter().map(|row| chars(&row[column])).max().unwrap_or(0);
+    let width =
+        |column: usize| rows.iter().map(|row| display_width(&row[column])).max().unwrap_or(0);
     let widths: [usize; N] = core::array::from_fn(width);
 
     let mut text = String::new();
@@ -118,8 +118,7 @@ pub fn table<const N: usize>(rows: &[[String; N]], numbers: &[usize]) -> String 
         let mut line = String::new();
         for (column, (cell, width)) in row.iter().zip(widths).enumerate() {
             let gap = if column == 0 { "" } else { "  " };
-            // A width in a format string panics above `u16::MAX`.
-            let padding = " ".repeat(width - chars(cell));
+            let padding = padding(cell, width);
             let _ = if numbers.contains(&column) {
                 write!(line, "{gap}{padding}{cell}")
             } else {
@@ -150,6 +149,13 @@ mod tests {
     fn a_table_can_have_a_cell_of_any_width() {
         let rows = [["x".repeat(70_000), "1".to_owned()], ["y".to_owned(), "22".to_owned()]];
         assert_eq!(table(&rows, &[1]).lines().map(str::len).collect::<Vec<_>>(), [70_004; 2]);
+    }
+
+    #[test]
+    fn a_table_aligns_wide_and_combining_characters() {
+        let rows = ["abcde", "東京", "e\u{301}", "😀"].map(|cell| [cell; 2].map(str::to_owned));
+        let expected = "abcde  abcde\n東京    東京\ne\u{301}          e\u{301}\n😀        😀\n";
+        assert_eq!(table(&rows, &[1]), expected);
     }
 
     #[test]

@@ -20,8 +20,6 @@ const FORMULA_PREFIXES: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '�
 const FORMULA_ERRORS: [&str; 8] =
     ["#N/A", "#REF!", "#NAME?", "#VALUE!", "#DIV/0!", "#NUM!", "#NULL!", "#ERROR!"];
 
-const REPLACEMENT_CHAR: char = char::REPLACEMENT_CHARACTER;
-
 /// Spreadsheets save longer integers in scientific notation, which loses digits.
 const DIGITS_MAX: usize = 11;
 
@@ -33,13 +31,11 @@ pub(crate) struct MangledCell;
 pub fn write(text: &str, line: &mut String) {
     let has_leading_zero = text.starts_with('0') && text != "0";
     let is_short_number = is_digits(text) && text.len() <= DIGITS_MAX && !has_leading_zero;
-    let has_invisible_chars =
-        trim(text) != text || printable(text) != text || text.contains(REPLACEMENT_CHAR);
+    let has_invisible_chars = trim(text) != text || escape_json(text) != text;
 
     let cell = if has_invisible_chars || hides_formula(text) {
         let string = serde_json::Value::from(text).to_string();
-        let escaped =
-            printable(&string).replace(';', "\\u003b").replace(REPLACEMENT_CHAR, "\\ufffd");
+        let escaped = escape_json(&string).replace(';', "\\u003b");
         Cow::Owned(format!("'{escaped}"))
     } else if needs_escape(text) && !is_short_number {
         Cow::Owned(format!("'{text}"))
@@ -51,6 +47,16 @@ pub fn write(text: &str, line: &mut String) {
         line.extend(["\"", &cell.replace('"', "\"\""), "\""]);
     } else {
         line.push_str(&cell);
+    }
+}
+
+/// Escapes the characters of a JSON text that are invisible, and U+FFFD, which an import refuses.
+pub(crate) fn escape_json(json: &str) -> Cow<'_, str> {
+    let json = printable(json);
+    if json.contains(char::REPLACEMENT_CHARACTER) {
+        json.replace(char::REPLACEMENT_CHARACTER, "\\ufffd").into()
+    } else {
+        json
     }
 }
 
@@ -80,9 +86,7 @@ pub(crate) fn read(cell: &str) -> Cow<'_, str> {
 /// error passes.
 pub(crate) fn check(cell: &str) -> Result<(), MangledCell> {
     let cell = trim(cell);
-    let is_mangled = is_formatted_number(cell)
-        || FORMULA_ERRORS.contains(&cell)
-        || cell.contains(REPLACEMENT_CHAR);
+    let is_mangled = is_formatted_number(cell) || FORMULA_ERRORS.contains(&cell);
     if is_mangled { Err(MangledCell) } else { Ok(()) }
 }
 

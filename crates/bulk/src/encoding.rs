@@ -1,69 +1,53 @@
-//! Detects a file's encoding (UTF-8, UTF-16 or Windows-1252) and decodes it.
+//! Turns the bytes of a user's file into text. The encoding is never guessed, because a wrong guess
+//! would silently change customers' names.
 
-/// The characters for the bytes 0x80 to 0x9F, with `\0` for undefined bytes. Every other byte
-/// equals its code point.
-const WINDOWS_1252: &str = "€\0‚ƒ„…†‡ˆ‰Š‹Œ\0Ž\0\0‘’“”•–—˜™š›œ\0žŸ";
+use std::io::{self, Read};
+use std::str::FromStr;
 
-/// Western languages rarely have longer runs of non-ASCII bytes, so a longer run suggests another
-/// encoding.
-const NON_ASCII_RUN_MAX: usize = 2;
+use encoding_rs_io::DecodeReaderBytesBuilder;
 
-const SAVE_AS_HINT: &str = "save it as CSV UTF-8";
+/// The value of `--encoding`.
+#[derive(Clone, Copy, Debug)]
+pub struct Encoding(&'static encoding_rs::Encoding);
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum EncodingError {
-    #[error("the file is a workbook or an archive; {SAVE_AS_HINT}")]
-    Workbook,
-    #[error("the file is compressed; decompress it first")]
-    Compressed,
-    #[error("the file is UTF-32; {SAVE_AS_HINT}")]
-    Utf32,
-    #[error("line {line} is not UTF-8; {SAVE_AS_HINT}")]
-    NotUtf8 { line: u64 },
-    #[error("the file is UTF-16, but is corrupt or truncated")]
-    InvalidUtf16,
+#[error("expected an encoding such as utf-8, utf-16le, windows-1252 or shift_jis")]
+pub struct UnknownEncoding;
+
+impl FromStr for Encoding {
+    type Err = UnknownEncoding;
+
+    fn from_str(label: &str) -> Result<Self, UnknownEncoding> {
+        let encoding = encoding_rs::Encoding::for_label_no_replacement(label.as_bytes());
+        encoding.map(Self).ok_or(UnknownEncoding)
+    }
 }
 
-#[derive(Debug)]
-pub(crate) struct DecodedText {
-    pub(crate) text: String,
-    /// Set if the file was decoded as Windows-1252.
-    pub(crate) first_non_utf8_line: Option<u64>,
-}
+impl Encoding {
+    /// Reads all of `source` in the encoding of its byte order mark, or else in this encoding.
+    ///
+    /// Fails if the text has U+FFFD, which replaces invalid bytes, or NUL, which UTF-16 has when it
+    /// is read in another encoding.
+    pub fn decode(self, source: impl Read) -> io::Result<String> {
+        let mut text = String::new();
+        DecodeReaderBytesBuilder::new()
+            .encoding(Some(self.0))
+            .bom_override(true)
+            .build(source)
+            .read_to_string(&mut text)?;
 
-/// Decodes a file's contents. A byte order mark is kept in the text.
-pub(crate) fn decode(bytes: Vec<u8>) -> Result<DecodedText, EncodingError> {
-    let text = match bytes[..] {
-        // The magic numbers of ZIP (.xlsx) and of older Office files (.xls).
-        [b'P', b'K', 3, 4, ..] | [0xD0, 0xCF, 0x11, 0xE0, ..] => {
-            return Err(EncodingError::Workbook);
-        }
-        // The magic number of gzip.
-        [0x1F, 0x8B, ..] => return Err(EncodingError::Compressed),
-        [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => {
-            return Err(EncodingError::Utf32);
-        }
-        // Without a byte order mark, UTF-16 is recognized by the zero bytes of two ASCII
-        // characters.
-        [0xFF, 0xFE, ..] | [1..=0x7F, 0, 1..=0x7F, 0, ..] => {
-            decode_utf16(&bytes, u16::from_le_bytes)?
-        }
-        [0xFE, 0xFF, ..] | [0, 1..=0x7F, 0, 1..=0x7F, ..] => {
-            decode_utf16(&bytes, u16::from_be_bytes)?
-        }
-        _ => match String::from_utf8(bytes) {
-            Ok(text) => text,
-            Err(error) => {
-                let bytes = error.as_bytes();
-                let valid = error.utf8_error().valid_up_to();
-                let line = 1 + count_line_endings(&bytes[..valid]);
-                let text = decode_windows_1252(bytes).filter(|_| bytes[..valid].is_ascii());
-                let text = text.ok_or(EncodingError::NotUtf8 { line })?;
-                return Ok(DecodedText { text, first_non_utf8_line: Some(line) });
-            }
-        },
-    };
-    Ok(DecodedText { text, first_non_utf8_line: None })
+        let Some(at) = text.find(['\0', char::REPLACEMENT_CHARACTER]) else { return Ok(text) };
+        let line = 1 + count_line_endings(&text.as_bytes()[..at]);
+        let found = if text[at..].starts_with('\0') {
+            "a NUL character"
+        } else {
+            "invalid bytes or U+FFFD"
+        };
+        Err(io::Error::other(format!(
+            "line {line} has {found}; save the file as UTF-8 text, or name its encoding with \
+             --encoding, such as windows-1252 or utf-16le"
+        )))
+    }
 }
 
 /// Counts LF, CRLF and lone CR as one line ending each.
@@ -74,53 +58,72 @@ pub(crate) fn count_line_endings(bytes: &[u8]) -> u64 {
     bytes.iter().enumerate().filter(ends).count() as u64
 }
 
-fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, EncodingError> {
-    let (pairs, []) = bytes.as_chunks() else { return Err(EncodingError::InvalidUtf16) };
-    let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-    text.map_err(|_| EncodingError::InvalidUtf16)
-}
-
-/// Returns `None` if the bytes look like another code page, or are partly UTF-8.
-fn decode_windows_1252(bytes: &[u8]) -> Option<String> {
-    let is_other_encoding = |run: &[u8]| {
-        run.len() > NON_ASCII_RUN_MAX || (!run.is_empty() && std::str::from_utf8(run).is_ok())
-    };
-    if bytes.split(u8::is_ascii).any(is_other_encoding) {
-        return None;
-    }
-    bytes.iter().map(windows_1252_char).collect()
-}
-
-fn windows_1252_char(byte: &u8) -> Option<char> {
-    match byte {
-        0x80..=0x9F => WINDOWS_1252.chars().nth(usize::from(byte - 0x80)).filter(|c| *c != '\0'),
-        _ => Some(char::from(*byte)),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn western_text_is_read_in_each_encoding() {
-        let text = "\u{feff}a\nMüller €Ÿ";
-        let little = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let big = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
-        for bytes in [little, big, text.into()] {
-            assert_eq!(decode(bytes).unwrap().text, text);
-        }
-        let guessed = decode(b"a\rM\xFCller \x80\x9F".into()).unwrap();
-        assert_eq!((&*guessed.text, guessed.first_non_utf8_line), ("a\rMüller €Ÿ", Some(2)));
+    const TEXT: &str = "a\nMüller €😀";
+
+    fn decode(label: &str, bytes: &[u8]) -> Result<String, String> {
+        label.parse::<Encoding>().unwrap().decode(bytes).map_err(|error| error.to_string())
+    }
+
+    fn utf16(text: &str, to_bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+        text.encode_utf16().flat_map(to_bytes).collect()
     }
 
     #[test]
-    fn other_code_pages_and_mixed_files_are_refused() {
-        for bytes in [&b"a\n\xC8\xE2\xE0\xED"[..], b"\xC3\xBC\nb\xFC", b"a\nb\xFCc\xC3\xBC"] {
-            assert_eq!(
-                decode(bytes.into()).unwrap_err().to_string(),
-                "line 2 is not UTF-8; save it as CSV UTF-8"
-            );
+    fn a_byte_order_mark_takes_precedence_and_is_removed() {
+        let marked = format!("\u{feff}{TEXT}");
+        for bytes in
+            [utf16(&marked, u16::to_le_bytes), utf16(&marked, u16::to_be_bytes), marked.into()]
+        {
+            for label in ["utf-8", "utf-16le", "windows-1252"] {
+                assert_eq!(decode(label, &bytes).unwrap(), TEXT, "{label}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_file_without_a_byte_order_mark_has_the_named_encoding() {
+        for (label, bytes, text) in [
+            ("utf-8", &b""[..], ""),
+            ("UTF8", TEXT.as_bytes(), TEXT),
+            ("utf-16le", &utf16(TEXT, u16::to_le_bytes), TEXT),
+            ("utf-16be", &utf16(TEXT, u16::to_be_bytes), TEXT),
+            ("windows-1252", b"M\xFCller \x80\x9F", "Müller €Ÿ"),
+            ("Shift_JIS", b"\x93\x8C\x8B\x9E", "東京"),
+        ] {
+            assert_eq!(decode(label, bytes).unwrap(), text, "{label}");
+        }
+    }
+
+    #[test]
+    fn the_first_line_with_nul_or_an_invalid_byte_is_named() {
+        let large = ["key,Müller\r\n".repeat(200_000).as_bytes(), b"key,M\xC3"].concat();
+        for (bytes, start) in [
+            (&b"a\rb\r\nM\xFCller\n\0"[..], "line 3 has invalid bytes"),
+            (b"a\n\x93\x8C\x8B\x9E", "line 2 has invalid bytes"),
+            ("a\n\u{fffd}".as_bytes(), "line 2 has invalid bytes or U+FFFD"),
+            (b"\xEF\xBB\xBFa\n\xFC", "line 2 has invalid bytes"),
+            (&large, "line 200001 has invalid bytes"),
+            (&utf16(TEXT, u16::to_le_bytes), "line 1 has a NUL"),
+            (&utf16(TEXT, u16::to_be_bytes), "line 1 has a NUL"),
+            // Truncated UTF-16, a lone surrogate, and UTF-32.
+            (b"\xFF\xFEa\0\n\0b", "line 2 has invalid bytes"),
+            (b"\xFF\xFE\0\xD8a\0", "line 1 has invalid bytes"),
+            (b"\xFF\xFE\0\0a\0\0\0", "line 1 has a NUL"),
+        ] {
+            let error = decode("utf-8", bytes).unwrap_err();
+            assert!(error.starts_with(start) && error.contains("--encoding"), "{start}: {error}");
+        }
+    }
+
+    #[test]
+    fn an_unknown_label_is_refused() {
+        // The standard decodes all of an ISO-2022-KR file as one U+FFFD.
+        for label in ["", "ansi", "utf-32", "iso-2022-kr"] {
+            assert!(label.parse::<Encoding>().is_err(), "{label}");
         }
     }
 }

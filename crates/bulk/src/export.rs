@@ -10,7 +10,6 @@ use std::path::Path;
 
 use clap::ValueEnum;
 use serde_json::{Map, Value};
-use tollkeeper_policy::printable;
 
 use crate::record_kind::{RecordKind, Scope};
 use crate::server::{BatchClient, ServerError};
@@ -74,7 +73,7 @@ fn csv_line(values: &[Value]) -> String {
 
 fn json_line<'n>(names: impl Iterator<Item = &'n str>, values: &[Value]) -> String {
     let fields: Map<_, _> = names.map(str::to_owned).zip(values.iter().cloned()).collect();
-    printable(&Value::Object(fields).to_string()).into_owned()
+    cell::escape_json(&Value::Object(fields).to_string()).into_owned()
 }
 
 /// Writes the lines. In CSV, each line is padded to the last optional column that any line uses.

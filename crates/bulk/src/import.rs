@@ -12,7 +12,7 @@ use tollkeeper_admin::humanize::pluralize;
 
 use crate::STDIO_PATH;
 use crate::columns::{ColumnMapping, ColumnMappingError, Columns};
-use crate::encoding::{DecodedText, decode};
+use crate::encoding::Encoding;
 use crate::plan::Plan;
 use crate::problems::Problems;
 use crate::record_kind::{RecordError, RecordKind, Removals, Scope, Surplus, SurplusError};
@@ -104,8 +104,8 @@ pub fn input_name(path: &Path) -> String {
     if is_stdin { "standard input".to_owned() } else { path.display().to_string() }
 }
 
-/// Reads and decodes a file or standard input. `name` is used in warnings.
-pub fn read_text(path: &Path, name: &str, warn: fn(&str)) -> io::Result<String> {
+/// Reads and decodes a file or standard input.
+pub fn read_text(path: &Path, encoding: Encoding, warn: fn(&str)) -> io::Result<String> {
     let source: Box<dyn Read> = if path.as_os_str() != STDIO_PATH {
         Box::new(File::open(path)?)
     } else {
@@ -115,16 +115,13 @@ pub fn read_text(path: &Path, name: &str, warn: fn(&str)) -> io::Result<String> 
         Box::new(io::stdin())
     };
 
-    let mut bytes = Vec::new();
-    if source.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+    let mut source = source.take(FILE_BYTES_MAX + 1);
+    let text = encoding.decode(&mut source);
+    // The size is checked first, because the limit may have split a character.
+    if source.limit() == 0 {
         return Err(io::Error::other(format!("the input is larger than {FILE_BYTES_MAX} bytes")));
     }
-
-    let DecodedText { text, first_non_utf8_line } = decode(bytes).map_err(io::Error::other)?;
-    if let Some(line) = first_non_utf8_line {
-        warn(&format!("{name}:{line}: not UTF-8, so the file is read as Windows-1252"));
-    }
-    Ok(text)
+    text
 }
 
 impl Import {

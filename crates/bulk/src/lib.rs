@@ -62,6 +62,7 @@ use indicatif::ProgressBar;
 
 pub use cell::write as write_cell;
 pub use columns::ColumnMapping;
+pub use encoding::{Encoding, UnknownEncoding};
 pub use grants::Grants;
 pub use identities::Identities;
 pub use import::{Import, ImportError, ImportProgress, input_name, read_text};

@@ -16,7 +16,7 @@ use crate::problems::Problems;
 use crate::record_kind::{RecordError, RecordKind, Scope};
 use crate::rows::Rows;
 use crate::values::FileAmbiguities;
-use crate::{Identities, Overrides};
+use crate::{Encoding, Identities, Overrides};
 
 #[derive(Debug, thiserror::Error)]
 pub enum RecordsError {
@@ -36,12 +36,13 @@ enum RecordOrigin {
 /// hashes are from another cluster.
 fn read_records<K: RecordKind, R: DeserializeOwned>(
     path: &Path,
+    encoding: Encoding,
     scope: &Scope,
     warn: fn(&str),
     mut on_record: impl FnMut(R) -> Result<RecordOrigin, RowError>,
 ) -> Result<u64, RecordsError> {
     let name = path.display().to_string();
-    let text = read_text(path, &name, warn)
+    let text = read_text(path, encoding, warn)
         .map_err(|error| RecordsError::Unreadable(name.clone(), error))?;
 
     // A file of identities may be meant for another policy, which has more attributes.
@@ -95,13 +96,14 @@ fn scope(policy: &Policy, attributes: fn(&Handle) -> BTreeSet<String>) -> Scope 
 /// hashes are from another cluster.
 pub fn read_identities(
     path: &Path,
+    encoding: Encoding,
     policy: &Policy,
     api: &str,
     all: &mut policy::Identities,
     warn: fn(&str),
 ) -> Result<u64, RecordsError> {
     let scope = Scope { skips_incomplete: true, ..scope(policy, batches::identity_attributes) };
-    read_records::<Identities, _>(path, &scope, warn, |row: IdentityRow| {
+    read_records::<Identities, _>(path, encoding, &scope, warn, |row: IdentityRow| {
         let account = row.account.unwrap_or_default();
         let is_selected = row.api.is_none_or(|named| named == api);
         if !is_selected {
@@ -140,12 +142,13 @@ pub fn read_identities(
 /// another cluster.
 pub fn read_overrides(
     path: &Path,
+    encoding: Encoding,
     policy: &Policy,
     all: &mut OverrideRecords,
     warn: fn(&str),
 ) -> Result<u64, RecordsError> {
     let scope = scope(policy, batches::key_attributes);
-    read_records::<Overrides, _>(path, &scope, warn, |row: OverrideRow| {
+    read_records::<Overrides, _>(path, encoding, &scope, warn, |row: OverrideRow| {
         // Parse as of the epoch, because an override that has since expired may have been in
         // force when the access log was written.
         let mut record = row.into_record(UtcTime::default())?;

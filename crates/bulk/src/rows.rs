@@ -38,9 +38,8 @@ enum CellError {
     Placeholder { name: String, text: String },
     #[error(
         "a spreadsheet has corrupted `{0}`: the cell holds a reformatted number (such as \
-         1.23E+15, 42.0 or 1,234), a formula error or a replacement character. Format the column \
-         as text and fill it again, with quantities as plain integers. If the cell is correct, \
-         begin it with an apostrophe"
+         1.23E+15, 42.0 or 1,234) or a formula error. Format the column as text and fill it again, \
+         with quantities as plain integers. If the cell is correct, begin it with an apostrophe"
     )]
     Mangled(String),
     #[error("`{0}` contains a line break or another control character")]

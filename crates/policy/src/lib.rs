@@ -149,3 +149,4 @@ pub use text::plain_networks::{is_never_address, network_help};
 pub use text::printable::{printable, printable_lines, printable_quoted, printable_toml};
 pub use text::quota::format_quota;
 pub use text::table_reader::is_name;
+pub use text::width::{display_width, padding};

@@ -63,13 +63,14 @@ impl BackupRecords {
         let mut identities = self.identities.clone();
         let mut overrides = self.overrides.clone();
         let mut foreign_keys = 0;
-        let warn = arguments.feedback.warn;
+        let (encoding, warn) = (arguments.encoding, arguments.feedback.warn);
 
         if let Some(path) = &arguments.identities {
-            foreign_keys += bulk::read_identities(path, policy, api, &mut identities, warn)?;
+            foreign_keys +=
+                bulk::read_identities(path, encoding, policy, api, &mut identities, warn)?;
         }
         if let Some(path) = &arguments.overrides {
-            foreign_keys += bulk::read_overrides(path, policy, &mut overrides, warn)?;
+            foreign_keys += bulk::read_overrides(path, encoding, policy, &mut overrides, warn)?;
         }
 
         Ok(Customers {

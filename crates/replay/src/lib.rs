@@ -58,7 +58,7 @@ use std::io;
 use std::path::PathBuf;
 
 use tollkeeper_access_log::{Pattern, ReadError, Zone};
-use tollkeeper_bulk::{Feedback, RecordsError};
+use tollkeeper_bulk::{Encoding, Feedback, RecordsError};
 use tollkeeper_engine::decision::Refusal;
 use tollkeeper_node::StartError;
 use tollkeeper_policy::{Handle, LoadErrors, Policy, ProxyNetwork, Source};
@@ -87,6 +87,8 @@ pub struct Replay {
     pub day_first: bool,
     pub identities: Option<PathBuf>,
     pub overrides: Option<PathBuf>,
+    /// The encoding of `identities` and `overrides`.
+    pub encoding: Encoding,
     pub backup: Option<PathBuf>,
     /// The file to which the caller writes the [`page`].
     pub html: Option<PathBuf>,

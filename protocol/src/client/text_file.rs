@@ -47,10 +47,10 @@ pub(super) fn read_bytes(source: impl Read) -> Result<Vec<u8>> {
         // Without a byte order mark, UTF-16 is recognized by the zero bytes in two ASCII
         // characters.
         [0xFF, 0xFE, ..] | [1..=0x7F, 0, 1..=0x7F, 0, ..] => {
-            decode_utf16(&bytes, u16::from_le_bytes)?
+            String::from_utf16le(&bytes).map_err(|_| not_text_error())?.into_bytes()
         }
         [0xFE, 0xFF, ..] | [0, 1..=0x7F, 0, 1..=0x7F, ..] => {
-            decode_utf16(&bytes, u16::from_be_bytes)?
+            String::from_utf16be(&bytes).map_err(|_| not_text_error())?.into_bytes()
         }
         _ => bytes,
     };
@@ -65,12 +65,6 @@ fn strip_boms(mut line: &[u8]) -> &[u8] {
         line = rest;
     }
     line
-}
-
-fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Vec<u8>> {
-    let (pairs, []) = bytes.as_chunks() else { return Err(not_text_error()) };
-    let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
-    String::from_utf16(&units).map(String::into_bytes).map_err(|_| not_text_error())
 }
 
 fn not_text_error() -> Error {

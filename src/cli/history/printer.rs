@@ -6,6 +6,7 @@ use serde_json::{Map, Value};
 
 use crate::bulk::write_cell;
 use crate::cli::{print_lines, print_note, text};
+use crate::policy::{display_width, padding};
 
 use super::ListArgs;
 
@@ -168,11 +169,11 @@ impl<'a, const N: usize> Printer<'a, N> {
         let numbers: Vec<usize> =
             (0..N).filter(|index| rows[0].values[*index].is_number()).collect();
         let table = text::table(&cells, &numbers);
-        let width = table.lines().map(|line| line.chars().count()).max().unwrap_or_default();
+        let width = table.lines().map(display_width).max().unwrap_or_default();
         table
             .lines()
             .zip(customers)
-            .map(|(line, name)| format!("{line:width$}  {name}\n"))
+            .map(|(line, name)| format!("{line}{}  {name}\n", padding(line, width)))
             .collect()
     }
 

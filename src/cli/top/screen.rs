@@ -6,6 +6,7 @@ use crate::admin::bodies::{LimitLoad, NodeRow, OffenderRow, Rates, StageReport, 
 use crate::admin::humanize::{duration, rate, thousands};
 use crate::cli::cluster::share_holders_text;
 use crate::cli::text::{printable, table};
+use crate::policy::padding;
 
 use super::Query;
 
@@ -216,7 +217,10 @@ impl Screen {
             rows.enumerate().skip((self.selected_row + 1).saturating_sub(count)).take(count);
         let visible = visible.map(|(index, row)| {
             if index == self.selected_row {
-                style(format!("{row:width$}")).reverse().force_styling(true).to_string()
+                style(format!("{row}{}", padding(row, width)))
+                    .reverse()
+                    .force_styling(true)
+                    .to_string()
             } else {
                 row.to_owned()
             }

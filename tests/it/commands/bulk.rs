@@ -114,7 +114,7 @@ fn a_file_means_the_same_however_it_was_saved() {
     let tabs = format!("\u{feff}{}", KEYS.replace(',', "\t").replace('\n', "\r\n"));
     for file in [
         tabs.encode_utf16().flat_map(u16::to_le_bytes).collect(),
-        KEYS.replace('\n', "\r").chars().map(|c| c as u8).collect(),
+        KEYS.replace('\n', "\r").into(),
         Vec::from(
             "sep=;\nTier; API Key ;ACCOUNT;;\n\npro; \"k1\";Müller ;;\n;;;;\n;k2;Müller\nfree;k3;b",
         ),
@@ -131,6 +131,77 @@ fn a_file_means_the_same_however_it_was_saved() {
     let report =
         run(piped.arg(shop.daemon.admin.to_string()).stdin(file.unwrap())).assert_success().json();
     assert_eq!([&report[0]["added"], &report[0]["repeated"]], [1, 1]);
+}
+
+#[test]
+fn another_encoding_than_utf8_needs_a_byte_order_mark_or_the_flag() {
+    let shop = Shop::start("encodings");
+    let file = |account: &[u8]| [b"api_key,account\nk1,a\nk2,", account, b"\n"].concat();
+    let utf16 = |to_bytes: fn(u16) -> [u8; 2]| {
+        "api_key,account\nk1,a\nk2,Zoë\n".encode_utf16().flat_map(to_bytes).collect()
+    };
+    for (encoding, bytes, line, account) in [
+        ("windows-1252", file(b"M\xFCller"), 3, "Müller"),
+        ("utf-16le", utf16(u16::to_le_bytes), 1, "Zoë"),
+        ("shift_jis", file(b"\x93\x8C\x8B\x9E"), 3, "東京"),
+        ("utf-16be", utf16(u16::to_be_bytes), 1, "Zoë"),
+    ] {
+        let error = shop.refused("identity", &bytes, &[]);
+        assert!(error.contains(&format!("f: line {line} has")), "{error}");
+        assert!(error.contains("--encoding"), "{error}");
+        shop.imported("identity", &bytes, &["--encoding", encoding]);
+        assert!(shop.export("identity", "csv").contains(account), "{encoding}");
+    }
+
+    let large = [many_keys(50_000).as_bytes(), b"last,M\xFCller,pro"].concat();
+    assert!(shop.refused("identity", large, &[]).contains("line 50002 has invalid bytes"));
+    let unknown = shop.import("identity", KEYS, &["--encoding", "ansi"]);
+    assert!(unknown.code == 2 && unknown.stderr.contains("such as utf-8"), "{unknown:?}");
+}
+
+#[test]
+fn every_command_that_imports_a_file_takes_its_encoding() {
+    let shop = Shop::start("encoding-commands");
+    let log = r#"{"time":"2030-01-01T00:00:00Z","method":"GET","path":"/","api_key":"k1"}"#;
+    shop.directory.write("log", log);
+    let keys = &b"api_key,account\nk1,M\xFCller\n"[..];
+    let overrides = b"limit,account,quota\nshop.plan,M\xFCller,7/hour\n";
+    let rules = b"domain: a\n# M\xFCller\ndescriptors:\n- key: k\n  \
+                  rate_limit: {unit: day, requests_per_unit: 1}\n";
+    for (line, bytes) in [
+        ("identity import -", keys),
+        ("override import f", overrides),
+        ("credits import f", b"limit,id,amount\n\xA0\n"),
+        ("replay --policy shop.toml log --identities f", keys),
+        ("replay --policy shop.toml log --overrides f", overrides),
+        ("policy import envoy -", rules),
+    ] {
+        let path = shop.directory.0.join("f");
+        fs::write(&path, bytes).unwrap();
+        let run_with = |flags: &[&str]| {
+            let mut command = command(line.split(' '));
+            command.env("TOLLKEEPER_ADMIN", shop.daemon.admin.to_string()).args(flags);
+            run(command.current_dir(&shop.directory.0).stdin(File::open(&path).unwrap()))
+        };
+        let refused = run_with(&[]);
+        assert!(refused.code == 2 && refused.stderr.contains("line 2 has"), "{line}: {refused:?}");
+        run_with(&["--encoding", "windows-1252"]).assert_success();
+    }
+}
+
+/// An ignored filter would make the first identity look like the one that the caller wants.
+#[test]
+fn the_list_of_identities_refuses_an_unknown_filter() {
+    let shop = Shop::start("unknown-filter");
+    shop.imported("identity", KEYS, &[]);
+    let list = |query: &str| http::get(shop.daemon.admin, &format!("/v1/identities?{query}"));
+    assert_eq!(list("api=shop&attribute=api_key&limit=1&after=&").json()["all"], 3);
+    let (code, message) = list("attribute=api_key&value=k1").error();
+    assert_eq!(code, "BAD_REQUEST");
+    assert_eq!(
+        message,
+        "unknown query parameter `value`: choose one of api, attribute, limit, after"
+    );
 }
 
 #[test]
@@ -173,7 +244,7 @@ fn all_errors_have_their_line_and_no_secret() {
         ("identity", json, &[(1, "64-bit integer"), (2, "not one JSON"), (3, "must name its")]),
         (
             "identity",
-            "api_key,account\n\"k\n1\",a\nk2,a\0\n".into(),
+            "api_key,account\n\"k\n1\",a\nk2,a\x01\n".into(),
             &[(2, "control character"), (4, "control character")],
         ),
         ("identity", format!("{SECRET},a,pro\n"), &[(1, "must name its columns")]),
@@ -197,8 +268,10 @@ fn all_errors_have_their_line_and_no_secret() {
 #[test]
 fn an_export_brings_back_exactly_what_was_there_but_only_to_its_own_server() {
     let (shop, other) = (Shop::start("export"), Shop::start("export-other"));
-    let names = ["=1+1", "007", "1.23E+15", " a\n\"b\", c ", "'d", "é;@e"];
-    let lines = |row: &dyn Fn(&str) -> Value| names.map(|name| format!("{}\n", row(name))).concat();
+    let names = ["=1+1", "007", "1.23E+15", " a\n\"b\", c ", "'d", "é;@e", "\u{fffd}"];
+    let lines = |row: &dyn Fn(&str) -> Value| {
+        names.map(|name| format!("{}\n", row(name))).concat().replace('\u{fffd}', "\\ufffd")
+    };
     let keys = lines(&|name| json!({ "session": name, "account": name, "tier": "pro" }))
         + r#"{"account":"keyless","tier":"free"}"#;
     let overrides = lines(
@@ -210,16 +283,16 @@ fn an_export_brings_back_exactly_what_was_there_but_only_to_its_own_server() {
         ["override", "set", "shop.plan", "@hash=0123456789abcdef", "off", "--for", "1day"];
     shop.daemon.admin_command(&by_hash).assert_success();
 
-    for (kind, foreign) in [("identity", 6), ("override", 1)] {
+    for (kind, foreign) in [("identity", 7), ("override", 1)] {
         let exact = shop.export(kind, "jsonl");
         for format in ["csv", "jsonl"] {
             let file = shop.export(kind, format);
             assert!(![",=", ",@", ",\"=", ",007"].iter().any(|it| file.contains(it)), "{file}");
-            assert_eq!(shop.imported(kind, &file, &["--replace"]), summary([0, 0, 0, 7]));
+            assert_eq!(shop.imported(kind, &file, &["--replace"]), summary([0, 0, 0, 8]));
             assert_eq!(other.refused(kind, &file, &[]).matches("another cluster").count(), foreign);
-            shop.imported(kind, "", &["--replace", "--max-removals", "7"]);
+            shop.imported(kind, "", &["--replace", "--max-removals", "8"]);
             assert_eq!(shop.export(kind, "jsonl"), "");
-            assert_eq!(shop.imported(kind, &file, &[]), summary([7, 0, 0, 0]));
+            assert_eq!(shop.imported(kind, &file, &[]), summary([8, 0, 0, 0]));
             assert_eq!(shop.export(kind, "jsonl"), exact);
         }
     }

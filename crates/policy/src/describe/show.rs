@@ -7,6 +7,7 @@ use std::collections::{HashMap, HashSet};
 use crate::compiled::{LimitInfo, Policy};
 use crate::runtime::handle::Handle;
 use crate::text::keywords::Mode;
+use crate::text::width::{display_width, padding};
 
 use super::entry::{CLASS_PREFIX, PageEntry, PageSection, PageSetting, Row, classes_in};
 use super::page::Page;
@@ -244,14 +245,14 @@ type Rows = Vec<(String, String)>;
 
 /// Formats names and texts as two aligned columns, wrapping the texts.
 pub(super) fn format_columns(rows: &[(String, String)]) -> String {
-    let chars = |name: &str| name.chars().count();
-    let widths = rows.iter().map(|(name, _)| chars(name)).filter(|width| *width <= NAME_CHARS_MAX);
+    let widths =
+        rows.iter().map(|(name, _)| display_width(name)).filter(|width| *width <= NAME_CHARS_MAX);
     let width = widths.max().unwrap_or_default();
 
     let mut out = String::new();
     for (name, text) in rows {
         let mut name = name.as_str();
-        if chars(name) > width {
+        if display_width(name) > width {
             out.push_str(&format!("  {name}\n"));
             name = "";
         }
@@ -259,7 +260,7 @@ pub(super) fn format_columns(rows: &[(String, String)]) -> String {
         let text = text.replace(|c: char| c.is_control() && c != '\n', "?");
         for line in text.trim_end().split('\n') {
             for part in wrap(line, LINE_CHARS_MAX.saturating_sub(width + MARGIN_CHARS)) {
-                let line = format!("  {name:<width$}  {part}");
+                let line = format!("  {name}{}  {part}", padding(name, width));
                 out.push_str(line.trim_end());
                 out.push('\n');
                 name = "";
@@ -294,6 +295,13 @@ mod tests {
     use super::*;
 
     use crate::testing::{EXAMPLES, compile, compile_text};
+
+    #[test]
+    fn wide_names_are_aligned() {
+        let rows =
+            [("東京", "1"), ("e\u{301}", "2")].map(|(name, text)| (name.into(), text.into()));
+        assert_eq!(format_columns(&rows), "  東京  1\n  e\u{301}     2\n");
+    }
 
     #[test]
     fn a_policy_reads_like_a_page_on_rate_limits() {

@@ -43,6 +43,7 @@ mod test_case;
 pub(crate) mod tree;
 pub(crate) mod value_tree;
 pub(crate) mod warnings;
+pub(crate) mod width;
 
 use code::ErrorCode;
 use document::Document;
