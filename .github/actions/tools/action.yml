@@ -5,9 +5,6 @@ runs:
   steps:
     - shell: bash
       run: rustup toolchain install 1.100 --profile default && rustup default 1.100
-    # For LiteLLM 1.108. The Python of the next step becomes the default.
-    - uses: actions/setup-python@v7
-      with: {python-version: "3.14"}
     - uses: actions/setup-python@v7
       with: {python-version-file: .python-version}
     - uses: actions/setup-node@v7
