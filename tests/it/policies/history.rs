@@ -1,7 +1,7 @@
 //! Tests `policy history`, `policy rollback` and the safety checks of `policy apply`.
 
 use std::ffi::OsStr;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
 use std::process::Stdio;
