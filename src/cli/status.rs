@@ -305,11 +305,11 @@ policy       built-in example \"media\" · version 00000000000000ab · 1 d 1 h o
              not in effect for 1 min 5 s: media.toml:7:3: unknown key `brust`
 changes      1 reload · 1 failed · 2 overrides · 3 identities
 keys         13 of 1000 · table 1.2 MB
-memory       2.0 MB of 4.0 MB, limited by node 2 · budget 8.0 MB, by --max-memory
 checks       121 · 12.1 per second
 denials      131 · 0.1 per second
              130 in media for lack of `mode` · the last 3 s ago
 connections  1 of 10000 · 3 wrong tokens refused
+memory       2.0 MB of 4.0 MB, limited by node 2 · budget 8.0 MB, by --max-memory
 certificates tls.crt expires in 1 d 1 h
 
 api    limit        kind    mode     keys  most  denials  matched  skipped
