@@ -45,9 +45,6 @@ use tollkeeper_service::check::run_flusher;
 
 use crate::small_file;
 
-/// Operators filter logs by this name, so it must not change.
-const LOG_TARGET: &str = "tollkeeper::node::debts";
-
 /// The released name of the file, which must not change.
 const FILE: &str = "debts";
 
@@ -136,7 +133,6 @@ impl DeferredWriteTasks {
         let _ = self.stop.send(());
         if timeout(STORE_TIME_MAX, self.persist_task).await.is_err() {
             logging::error!(
-                target: LOG_TARGET,
                 "timed out writing to disk; this node's unreplicated writes may be lost"
             );
         }
@@ -176,7 +172,6 @@ impl DeferredWritesFile {
     /// `MemberSyncState`, and any node's recorded loss of contact.
     fn unknown_writes_gap(&self) -> CommandBatch {
         logging::error!(
-            target: LOG_TARGET,
             "cannot read {}; recording a gap in the usage totals for any deferred writes in that \
              file",
             self.path.display()
@@ -207,7 +202,6 @@ impl DeferredWritesFile {
         let path = self.path.with_file_name(spare_file::FILE);
         if let Ok(Err(error)) = spawn_blocking(move || spare_file::allocate(&path)).await {
             logging::warn!(
-                target: LOG_TARGET,
                 %error,
                 "cannot reserve disk space for deferred writes: free up space and restart this \
                  node"
@@ -245,12 +239,10 @@ impl DeferredWritesFile {
             }
         } else if self.write(deferred_writes).await {
             logging::info!(
-                target: LOG_TARGET,
                 "this node has unreplicated corrections and will replicate them at its next start"
             );
         } else if !at_risk.is_empty() && self.write_gaps(at_risk).await {
             logging::warn!(
-                target: LOG_TARGET,
                 "no disk space for this node's unreplicated writes; recording a gap in the usage \
                  totals"
             );
@@ -293,7 +285,6 @@ impl DeferredWritesFile {
             && !self.is_failing
         {
             logging::error!(
-                target: LOG_TARGET,
                 %error,
                 "cannot write {}: if this node stops now, usage totals will be missing units with \
                  no gap recorded",

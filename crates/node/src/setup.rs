@@ -16,9 +16,6 @@ use super::StartError;
 use super::memory::NodeBudget;
 use super::open_files::OpenFiles;
 
-/// Operators filter logs by this name, so it must not change.
-const LOG_TARGET: &str = "tollkeeper::node";
-
 pub(super) struct Setup<'c> {
     pub(super) config: &'c Config,
     pub(super) tls: Option<Arc<Tls>>,
@@ -93,7 +90,6 @@ pub(super) fn warn_if_exposed(path: &Path) {
     if other_permissions != 0 {
         let path = path.display();
         logging::warn!(
-            target: LOG_TARGET,
             "other users of this machine can read {path}, which contains secrets: run `chmod o-rwx \
              {path}`"
         );

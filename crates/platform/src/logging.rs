@@ -1,8 +1,7 @@
-//! Logging macros that wrap those of `tracing` and keep event targets stable.
+//! Logging macros that wrap those of `tracing`, and give all events a target below `tollkeeper`.
 //!
-//! Operators see targets and filter by them in `TOLLKEEPER_LOG`, so targets are independent of
-//! crate names: the module `tollkeeper_node::reload` logs as `tollkeeper::node::reload`. Code that
-//! has moved since a release keeps its old target by starting each event with `target: NAME`.
+//! Operators filter by target in `TOLLKEEPER_LOG`, and `tollkeeper=debug` must select every crate.
+//! So the module `tollkeeper_node::reload` logs as `tollkeeper::node::reload`.
 
 #[doc(hidden)]
 pub use tracing;
@@ -37,15 +36,12 @@ macro_rules! log_error {
 #[doc(hidden)]
 #[macro_export]
 macro_rules! log_event {
-    ($level:ident, target: $target:expr, $($event:tt)*) => {
+    ($level:ident, $($event:tt)*) => {
         $crate::logging::tracing::event!(
-            target: $target,
+            target: $crate::log_target!(),
             $crate::logging::tracing::Level::$level,
             $($event)*
         )
-    };
-    ($level:ident, $($event:tt)*) => {
-        $crate::log_event!($level, target: $crate::log_target!(), $($event)*)
     };
 }
 

@@ -59,6 +59,8 @@ fn an_empty_node_rejoins_with_its_certificate_again_and_again() {
         fleet.restart(&[2]);
         number = await_successor(&fleet, number);
     }
+    // The manual names this log field.
+    assert!((0..2).any(|node| fleet.node(node).log().contains(r#""seat":3,"#)));
     // It keeps its number, and its vote makes the majority.
     fleet.stop(2);
     fleet.restart(&[2]);

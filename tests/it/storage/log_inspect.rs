@@ -52,7 +52,10 @@ fn the_logs_of_all_nodes_replay_to_the_same_table() {
     assert!(begun.contains("cluster test") && begun.contains("default"), "{begun}");
     fleet.node(0).wait_for_log("override of shop.buy for user=w");
     for node in 1..3 {
-        while !fleet.node(node).wait_for_log("changed at another node").contains("\"node\":1") {}
+        let mut lines =
+            std::iter::repeat_with(|| fleet.node(node).wait_for_log("changed at another node"));
+        let line = lines.find(|line| line.contains("\"node\":1")).unwrap();
+        assert!(line.contains("\"entry\":"), "{line}");
     }
     for node in 0..3 {
         let snapshot = fleet.admin_command(node, &["cluster", "snapshot"]);

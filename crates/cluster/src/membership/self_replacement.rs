@@ -33,9 +33,6 @@ use crate::types::{
     LogId, Member, MemberFault, Membership, NodeId, STABLE_NODE_ID_MODULUS, stable_node_id,
 };
 
-/// Operators filter logs by this released name, so it must not change.
-const LOG_TARGET: &str = "tollkeeper::cluster::seats";
-
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The reason why an empty node has not been replaced.
@@ -99,12 +96,7 @@ pub async fn replace_empty_node(
             ChangeMembers::AddNodes([(node, member)].into()),
         ]);
         replacer.change_membership(change).await?;
-        logging::info!(
-            target: LOG_TARGET,
-            seat = stable_id,
-            node,
-            "assigning a new Raft node id to an empty node"
-        );
+        logging::info!(seat = stable_id, node, "assigning a new Raft node id to an empty node");
 
         let request = encode_replacement(ticket, node, identity);
         match leader.peers.request_with_timeout(node, request, Some(within)).await {
@@ -233,7 +225,7 @@ pub async fn run_self_replacement(running: Weak<ClusterNode>, identity: Instance
         if error != logged
             && let Some(error) = &error
         {
-            logging::warn!(target: LOG_TARGET, "an empty node is not replaced yet: {error}");
+            logging::warn!("an empty node is not replaced yet: {error}");
         }
         before = *replacer.members.log_id();
         logged = error;

@@ -34,9 +34,6 @@ use states::{EmptyNode, Message, Origin, Outcome};
 
 pub use states::{Invitation, Refusal};
 
-/// Operators filter logs by this released name, so it must not change.
-const LOG_TARGET: &str = "tollkeeper::cluster::waiting";
-
 /// The first byte of a request for a ticket. The response is a little-endian `u64`.
 const TICKET_REQUEST: u8 = 4;
 
@@ -201,13 +198,13 @@ impl WaitingState {
                 "node {peer} lists node {node} as a member, but this data directory is empty, so \
                  the node does not participate in the cluster; {remedy}. {NO_QUORUM_ADVICE}"
             );
-            logging::error!(target: LOG_TARGET, "{problem}");
+            logging::error!("{problem}");
             problem
         });
     }
 
     fn join(&self, peer: NodeId, invitation: Invitation) {
-        logging::info!(target: LOG_TARGET, peer, node = invitation.node, "joining a cluster");
+        logging::info!(peer, node = invitation.node, "joining a cluster");
         let join = self.join.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(join) = join {
             // The receiver is gone if the node is shutting down.

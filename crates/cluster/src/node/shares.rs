@@ -24,9 +24,6 @@ use crate::types::NodeId;
 
 use super::ClusterNode;
 
-/// Operators filter logs by this released name, so it must not change.
-const LOG_TARGET: &str = "tollkeeper::cluster::node::holding";
-
 /// If the cluster has no bound on write-offs, a node with this many recent write-offs does not
 /// register again. This slows the rate at which a crash loop consumes customers' quotas.
 const WRITE_OFFS_MAX: usize = 2;
@@ -187,7 +184,6 @@ pub(crate) async fn revoke_shares(running: &ClusterNode, node: NodeId) {
         .dismissal_duration();
     if timeout(Duration::from_nanos(dismissal.get() / 4 * 3), left).await.is_err() {
         logging::warn!(
-            target: LOG_TARGET,
             node,
             "the node has not released its quota shares, so they will be written off"
         );
@@ -203,7 +199,6 @@ fn log_write_offs(registry: &ShareRegistry, known: &mut Option<u64>) {
     let new = written_off.saturating_sub(before);
     for (node, _) in registry.losses().iter().rev().take(new as usize) {
         logging::warn!(
-            target: LOG_TARGET,
             node,
             "a node that held quota shares was lost without a final flush: one share is written \
              off as spent on each counter of its limits"

@@ -21,9 +21,6 @@ use crate::storage::capture::LoadedSnapshot;
 use crate::storage::shared::{SharedStorage, lock};
 use crate::types::{NodeId, Snapshot, SnapshotFile, SnapshotMeta, TypeConfig};
 
-/// Operators filter on this released name, so it must not follow the module path.
-const LOG_TARGET: &str = "tollkeeper::cluster::state_machine";
-
 /// A placeholder for a snapshot that could not be read or written. No file has this number.
 pub(super) const NO_SNAPSHOT: SnapshotFile = SnapshotFile { number: 0 };
 
@@ -112,7 +109,6 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotWriter {
                 // Returning the error would stop Raft, although the node is healthy and its log is
                 // complete. Empty metadata tells openraft that there is no new snapshot.
                 logging::error!(
-                    target: LOG_TARGET,
                     %error,
                     "the snapshot could not be written; the log is kept until the next one"
                 );
@@ -140,7 +136,7 @@ impl SnapshotWriter {
             let seconds = SystemClock::raw().saturating_sub(began) as f64 / SECOND as f64;
             let counters = snapshot_counts.counters();
             let bytes = snapshot_counts.bytes;
-            logging::info!(target: LOG_TARGET, index, counters, bytes, seconds, "took a snapshot");
+            logging::info!(index, counters, bytes, seconds, "took a snapshot");
             Ok::<_, WriteError>((number, snapshot_counts))
         });
         written.await?.map_err(|error| io::Error::other(error.to_string()))

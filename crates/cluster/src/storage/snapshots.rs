@@ -19,9 +19,6 @@ use crate::storage::log_budget::BudgetedLog;
 use crate::storage::shared::{SharedStorage, lock, snapshot_meta};
 use crate::types::{NodeId, Snapshot, SnapshotFile, SnapshotMeta};
 
-/// Operators filter on this released name, so it must not follow the module path.
-const LOG_TARGET: &str = "tollkeeper::cluster::snapshots";
-
 /// The transport's access to this node's snapshot files.
 pub(crate) struct DiskSnapshotStore {
     pub(crate) storage: SharedStorage,
@@ -69,7 +66,6 @@ pub(crate) fn startup_snapshot(
 
     for (number, error) in unusable {
         logging::error!(
-            target: LOG_TARGET,
             %error,
             "quarantining an unusable snapshot and replaying the log instead: check the disk"
         );

@@ -12,9 +12,6 @@ use crate::{EXIT_LOG_FAILED, StartError};
 
 use super::{random_number, system_error};
 
-/// The name by which operators filter this file's log events.
-const LOG_TARGET: &str = "tollkeeper::node::cluster";
-
 /// Returns the log's disk budget. The default leaves most of a small disk for snapshots.
 pub(super) fn log_bytes_max(data: &Path, cluster: &ClusterConfig) -> u64 {
     let quarter_of_disk = DiskSpace::for_path(data).map_or(u64::MAX, |disk| disk.total / 4);
@@ -47,7 +44,6 @@ pub(super) fn open_log(
         // After a failed write the contents of the disk are unknown, so no response may rely on the
         // log.
         logging::error!(
-            target: LOG_TARGET,
             %error,
             "cannot write the Raft log; stopping this node while the other nodes continue: check \
              whether the disk is full or faulty, then restart the node"
@@ -62,7 +58,6 @@ pub(super) fn open_log(
     let (log, recovery_report) = Log::open(storage, settings)?;
     if let Some(torn_tail) = &recovery_report.torn_tail {
         logging::info!(
-            target: LOG_TARGET,
             path = torn_tail.path,
             offset = torn_tail.offset,
             what = torn_tail.detail,

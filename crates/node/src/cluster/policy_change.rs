@@ -25,9 +25,6 @@ use crate::host::ServiceHost;
 use crate::policy_files::built_in_origin;
 use crate::policy_sources::{PolicySources, PolicyTooLong};
 
-/// The name by which operators filter this file's log events.
-const LOG_TARGET: &str = "tollkeeper::node::cluster";
-
 /// How often a node checks whether it should propose the first policy.
 const PROPOSE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -162,11 +159,7 @@ pub(super) async fn propose_first_policy(
             if let Err(older) = check_language_supported() {
                 let why = older.to_string();
                 if logged_reason.as_ref() != Some(&why) {
-                    logging::warn!(
-                        target: LOG_TARGET,
-                        why,
-                        "waiting for another node to support the initial policy"
-                    );
+                    logging::warn!(why, "waiting for another node to support the initial policy");
                 }
                 logged_reason = Some(why);
             } else if let Ok(Err(refusal)) =
@@ -174,7 +167,6 @@ pub(super) async fn propose_first_policy(
                 && check_language_supported().is_ok()
             {
                 logging::error!(
-                    target: LOG_TARGET,
                     why = refusal.to_string(),
                     "the initial policy is not valid; apply another with `tollkeeper policy apply`"
                 );

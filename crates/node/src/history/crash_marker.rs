@@ -19,9 +19,6 @@ use tollkeeper_service::{Core, Service};
 
 use super::{DIRECTORY, create_directory};
 
-/// Operators filter logs by this name, so it must not change.
-const LOG_TARGET: &str = "tollkeeper::node::history";
-
 const RUNNING_MARKER: &str = "running";
 
 /// The marker's name after a graceful shutdown. The file is kept because renaming it back needs no
@@ -65,7 +62,6 @@ pub(crate) fn mark_running(data: &Path) {
         .and_then(|()| fs::File::create(&running).map(drop));
     if let Err(error) = result.and_then(|()| fs::File::open(&directory)?.sync_all()) {
         logging::warn!(
-            target: LOG_TARGET,
             %error,
             "cannot write to {}: a crash would not be recorded as a gap in the usage totals",
             directory.display()

@@ -16,9 +16,6 @@ use crate::text_file;
 
 use super::outbox::{ATTEMPTS_MAX, Message, SLOW_NANOS};
 
-/// Operators filter logs by this name, so it must not change.
-const LOG_TARGET: &str = "tollkeeper::node::webhook";
-
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(5);
 
 // Attempts time out before they can reach `ATTEMPTS_MAX`, so a hanging receiver cannot block new
@@ -79,7 +76,6 @@ impl Webhook {
         let trusted = rustls_native_certs::load_native_certs().certs;
         if trusted.is_empty() && url.scheme_str() == Some("https") {
             logging::warn!(
-                target: LOG_TARGET,
                 "this system has no CA certificates, so webhook events cannot be delivered: \
                  install the ca-certificates package, or set SSL_CERT_FILE to a PEM file of CA \
                  certificates"
