@@ -220,6 +220,9 @@ class StepGenerator:
         # An expired override is deleted in the background, so its removal may or may not find it.
         if self.chance(0.25) and (name, target["limit"]) not in self.limits_with_expiries:
             return [self.admin("overrides/remove", name, **target)]
+        if self.chance(0.08):
+            self.limits_with_expiries.add((name, "*"))
+            return [self.admin("overrides", name, limit="*", key="*", quota="allow", **{"for": "10s"}, reason="test")]
         kind = next((kind for kind in ("bucket", "sliding", "fixed", "calendar") if kind in limit), "level")
         quota = str(ApiGenerator(self.rng).quota(kind))
         effect = self.pick({"quota": quota}, {"quota": quota}, {"quota": "block"}, {"quota": "unlimited"},
@@ -256,12 +259,14 @@ class StepGenerator:
                           self.admin("reset", name, attributes=self.key(limit), limit=limit_name, reason="test"))]
 
     def policy_change(self, name):
-        """Adds a limit, or gives one another quota. Prepared handles may become stale."""
+        """Adds a limit, or gives one another quota or `keep`. Prepared handles may become stale."""
         generator = ApiGenerator(self.rng)
         generator.api = api = copy.deepcopy(self.apis[name])
         limit = self.pick(*api["limit"].values())
         kinds = [kind for kind in ("bucket", "sliding", "fixed", "concurrent", "level") if kind in limit]
-        if kinds and self.chance(0.5):
+        if "keep" in limit and self.chance(0.7):
+            limit["keep"] = self.pick("1day", "35day", "400day")
+        elif kinds and self.chance(0.5):
             limit[kinds[0]] = generator.quotas(kinds[0])
         else:
             generator.add_limit(f"added{len(self.steps)}")

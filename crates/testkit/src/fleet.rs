@@ -311,13 +311,7 @@ impl Fleet {
     pub fn leader_command(&self, arguments: &[&str]) -> Output {
         self.wait_for("the leader takes the command", |fleet| {
             let output = fleet.admin_command(fleet.leader(), arguments);
-            let refusals = [
-                "this node is not the leader",
-                "no leader with a quorum is reachable",
-                // The wording of older releases.
-                "this node does not lead",
-                "no leader with a majority can be reached",
-            ];
+            let refusals = ["this node is not the leader", "no leader with a quorum is reachable"];
             (!refusals.iter().any(|words| output.stderr.contains(words))).then_some(output)
         })
     }
@@ -388,9 +382,7 @@ impl Fleet {
     }
 
     /// Asks the leader for new state hashes, by sending the request to every running node.
-    ///
-    /// Followers refuse. So does a leader from an older release, which triggers hashing
-    /// automatically within 30 seconds.
+    /// Followers refuse.
     pub fn request_hash(&self) {
         for node in self.running() {
             let json = ["content-type: application/json"];

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tollkeeper_testkit::{Fleet, avoid_midnight, http, reserve};
 
-use crate::compatibility::releases::binary_of_format;
+use crate::compatibility::releases::last_release_binary;
 use crate::test_effort::tiered;
 
 const NODES: usize = 3;
@@ -139,25 +139,17 @@ fn a_check_right_after_an_upgrade_is_billed_under_the_new_plan() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn members_of_release_0_5_0_confirm_changes_but_prevent_a_time_of_death() {
-    let Some(old) = binary_of_format(7) else { return };
+#[ignore = "needs the binary of the last release; .ci/run runs it"]
+fn members_of_the_last_release_confirm_changes() {
+    let Some(old) = last_release_binary() else { return };
     avoid_midnight();
     let mut fleet = Fleet::plan("confirmation-mixed", POLICY, NODES);
     fleet.binaries[1].clone_from(&old);
     fleet.binaries[2] = old;
-    let mut shop = Shop::start(fleet);
+    let shop = Shop::start(fleet);
     shop.upgrade_and_check(24, &[0]);
     shop.fleet.make_leader(0);
     shop.fleet.assert_tables_are_equal();
-
-    shop.fleet.kill(2);
-    #[allow(clippy::disallowed_methods, reason = "servers in other processes follow this clock")]
-    let died_at = jiff::Timestamp::now().to_string();
-    let remove = ["cluster", "remove", "3", "--died-at", &died_at];
-    for output in [shop.fleet.leader_command(&remove), shop.fleet.admin_command(1, &remove)] {
-        assert!(output.code == 2 && output.stderr.contains("0.6.0 or later"), "{output:?}");
-    }
 }
 
 #[test]

@@ -1,8 +1,8 @@
-//! Tests that the data, names and clusters of earlier releases keep working.
+//! Tests that the data of every release loads, and that the names and clusters of the last release
+//! keep working.
 
-mod downgrade;
-pub(crate) mod feature_gates;
+mod features;
 pub(crate) mod redis_upgrade;
 pub(crate) mod releases;
 mod surface;
-pub(crate) mod upgrade;
+mod upgrade;

@@ -1,5 +1,4 @@
-//! Tests that Redis rate limiters keep their counts through an upgrade from an earlier release. The
-//! release with data format 3 does not run Lua.
+//! Tests that Redis rate limiters keep their counts through an upgrade from the last release.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -10,7 +9,7 @@ use tollkeeper_testkit::{
     Daemon, Directory, Fleet, StartingDaemon, WAIT_TIMEOUT, binary, command_for,
 };
 
-use crate::compatibility::releases::binary_of_format;
+use crate::compatibility::releases::last_release_binary;
 use crate::support::background_load::POLICY;
 
 const FIXED: &str = "EVALSHA 628bd136a573a06b346879695681af12ccef300f 1";
@@ -18,9 +17,6 @@ const MOVING: &str = "EVALSHA 741eab638ba93ed71020bb821c45c022d0fa02c4 1";
 const MOVING_READ: &str = "EVALSHA ad795214f59fe26d6fdec07973836dd16586f5ec 1";
 const TRAEFIK: &str = "EVALSHA 7d2a5c0821964964e7f36858db0f3c4a49951c4d 1";
 const SPRING: &str = "EVALSHA 0ad5736ed1c04aae6ec194376c784b89b8c08a7a 2";
-
-/// What only a build with Lua can do.
-const NEW_COMMANDS: [&str; 3] = ["HSET hash field 1", "SET text abc", "EVAL return(1) 0"];
 
 /// The size of each bucket. None gets a whole token during a test.
 const BURST: i64 = 100_000;
@@ -32,80 +28,10 @@ const COST: i64 = 5000;
 const LONG: usize = 40_000;
 
 #[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_standalone_node_keeps_the_counts_of_format_3() {
-    upgrade_single_node(3);
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_standalone_node_keeps_the_counts_of_format_4() {
-    upgrade_single_node(4);
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_standalone_node_keeps_the_counts_of_format_5() {
-    upgrade_single_node(5);
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_standalone_node_keeps_the_counts_of_format_6() {
-    upgrade_single_node(6);
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_standalone_node_keeps_the_counts_of_format_7() {
-    upgrade_single_node(7);
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
-fn a_standalone_node_keeps_the_counts_of_format_8() {
-    upgrade_single_node(8);
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_cluster_of_format_3_keeps_its_counts_and_switches_with_its_last_node() {
-    upgrade_cluster(3);
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_cluster_of_format_4_keeps_its_counts_and_runs_lua_throughout() {
-    upgrade_cluster(4);
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_cluster_of_format_5_keeps_its_counts_and_runs_lua_throughout() {
-    upgrade_cluster(5);
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_cluster_of_format_6_keeps_its_counts_and_runs_lua_throughout() {
-    upgrade_cluster(6);
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_cluster_of_format_7_keeps_its_counts_and_runs_lua_throughout() {
-    upgrade_cluster(7);
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
-fn a_cluster_of_format_8_keeps_its_counts_and_runs_lua_throughout() {
-    upgrade_cluster(8);
-}
-
-fn upgrade_single_node(format: u8) {
-    let Some(old) = binary_of_format(format) else { return };
-    let directory = Directory::new(&format!("redis-upgrade-single-{format}"));
+#[ignore = "needs the binary of the last release; .ci/run runs it"]
+fn a_standalone_node_keeps_the_counts_of_the_last_release() {
+    let Some(old) = last_release_binary() else { return };
+    let directory = Directory::new("redis-upgrade-single");
     let data = directory.0.join("data").display().to_string();
     let mut count = 0;
     for binary in [&old, binary(), binary()] {
@@ -144,10 +70,11 @@ fn upgrade_single_node(format: u8) {
 
 /// Two nodes are upgraded, one of them is rolled back, and then all are upgraded. Each node leads
 /// once it has restarted, and the other two serve a client throughout.
-fn upgrade_cluster(format: u8) {
-    let Some(old) = binary_of_format(format) else { return };
-    let mut fleet = Fleet::plan(&format!("redis-upgrade-{format}"), POLICY, 3)
-        .with_flags(&["--resp", "127.0.0.1:0"]);
+#[test]
+#[ignore = "needs the binary of the last release; .ci/run runs it"]
+fn a_cluster_of_the_last_release_keeps_its_counts_and_runs_lua_throughout() {
+    let Some(old) = last_release_binary() else { return };
+    let mut fleet = Fleet::plan("redis-upgrade", POLICY, 3).with_flags(&["--resp", "127.0.0.1:0"]);
     fleet.binaries.fill(old.clone());
     fleet.init(3);
     let address = |fleet: &Fleet, node: usize| fleet.node(node).address_for("resp");
@@ -162,36 +89,18 @@ fn upgrade_cluster(format: u8) {
             fleet.restart(&[node]);
             fleet.await_ready();
             fleet.make_leader(node);
-            if node == 2 {
-                fleet.wait_for("the cluster switches", |fleet| {
-                    (send_command(address(fleet, 0), NEW_COMMANDS[0]) == ":1").then_some(())
-                });
-            }
         });
         counts.add(address(&fleet, node));
-        if format > 3 {
-            assert_eq!(decided(&fleet, (node + 2) % 3, NEW_COMMANDS[2]), ":1");
-        }
+        assert_eq!(decided(&fleet, (node + 2) % 3, "EVAL return(1) 0"), ":1");
         if node == 1 {
-            for command in NEW_COMMANDS.iter().filter(|_| format == 3) {
-                let reply = decided(&fleet, 0, command);
-                assert!(reply.contains("upgrade all nodes"), "{command}: {reply}");
-            }
-            if format > 5 {
-                assert_eq!(decided(&fleet, 0, "INCREX mixed"), ":1 :1");
-            } else {
-                let reply = decided(&fleet, 0, "INCREX bounded");
-                assert!(reply.contains("needs version 0.4.0 on all nodes"), "{reply}");
-            }
+            assert_eq!(decided(&fleet, 0, "INCREX mixed"), ":1 :1");
             fleet.assert_tables_are_equal();
         }
     }
-    for (node, replies) in [[":0", "+OK", ":1"]; 3].into_iter().enumerate() {
-        assert_eq!(NEW_COMMANDS.map(|command| decided(&fleet, node, command)), replies);
+    for node in 0..3 {
         counts.add(address(&fleet, node));
         assert_usage(fleet.node(node), idle, 3);
     }
-    assert_eq!(decided(&fleet, 0, "INCREX bounded"), ":1 :1");
     assert!(counts.ranges.iter().all(|[least, _]| *least > 5), "{:?}", counts.ranges);
     assert_keys_of_lua(address(&fleet, 1), idle, 3);
     assert_eq!(request(address(&fleet, 0), idle), [Some(4); 4]);

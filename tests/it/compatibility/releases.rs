@@ -9,6 +9,7 @@ mod format_5;
 mod format_6;
 mod format_7;
 mod format_8;
+mod format_9;
 mod history;
 mod record;
 mod scenario;
@@ -32,16 +33,10 @@ use tollkeeper_testkit::{
 use crate::billing::webhooks;
 use crate::test_effort::tiered;
 
-use scenario::{ROUNDS, assert_counters, assert_round, policy};
+use scenario::{ORDER, ROUNDS, assert_counters, assert_round, policy};
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/releases");
-const FIRST: &str = "4ba7ea8";
-const SECOND: &str = "406ee3e";
-const THIRD: &str = "4a8c29b";
-const FOURTH: &str = "7aae892";
-const FIFTH: &str = "18acff6";
-const SIXTH: &str = "c0dd18d";
-const SEVENTH: &str = "99ff5d5b";
+const FIRST: &str = RELEASES[0].0;
 const RESP: [&str; 2] = ["--resp", "127.0.0.1:0"];
 
 /// The file in which a node of format 7 reserves disk space for its deferred writes, and its size.
@@ -49,16 +44,42 @@ const DEFERRED_WRITES_RESERVE: &str = "debts-reserve";
 const DEFERRED_WRITES_RESERVE_BYTES: u64 = 256 << 10;
 
 /// Each release, and its newest data format.
-pub(crate) const RELEASES: [(&str, u8); 7] =
-    [(FIRST, 2), (SECOND, 3), (THIRD, 4), (FOURTH, 5), (FIFTH, 6), (SIXTH, 7), (SEVENTH, 8)];
+const RELEASES: [(&str, u8); 8] = [
+    ("4ba7ea8", 2),
+    ("406ee3e", 3),
+    ("4a8c29b", 4),
+    ("7aae892", 5),
+    ("18acff6", 6),
+    ("c0dd18d", 7),
+    ("99ff5d5b", 8),
+    ("b91ad085", 9),
+];
 
-/// The binary of the release that has this data format. `TOLLKEEPER_TEST_FORMAT_3` is the path of that
-/// of format 3, and so on. Without the variable, this prints that the test is skipped.
-pub(crate) fn binary_of_format(format: u8) -> Option<String> {
-    let variable = format!("TOLLKEEPER_TEST_FORMAT_{format}");
-    let (release, _) = RELEASES.iter().find(|(_, own)| *own == format).unwrap();
-    let skip = |_: &_| report_skipped(&format!("{variable} does not name the binary of {release}"));
-    std::env::var(&variable).inspect_err(skip).ok()
+pub(crate) const LAST_RELEASE: &str = RELEASES[RELEASES.len() - 1].0;
+const LAST_FORMAT: u8 = RELEASES[RELEASES.len() - 1].1;
+
+/// Returns the path in `TOLLKEEPER_TEST_LAST_RELEASE`. Without that variable, reports that the test
+/// is skipped.
+pub(crate) fn last_release_binary() -> Option<String> {
+    const VARIABLE: &str = "TOLLKEEPER_TEST_LAST_RELEASE";
+    let skip =
+        |_: &_| report_skipped(&format!("{VARIABLE} does not name the binary of {LAST_RELEASE}"));
+    std::env::var(VARIABLE).inspect_err(skip).ok()
+}
+
+/// Returns the path of a fixture of the last release.
+pub(crate) fn last_release_fixture(name: &str) -> PathBuf {
+    [FIXTURES, LAST_RELEASE, name].iter().collect()
+}
+
+/// Returns the releases that have this data format or a later one.
+fn releases_since(format: u8) -> impl Iterator<Item = &'static str> {
+    RELEASES.into_iter().filter(move |(_, own)| *own >= format).map(|(release, _)| release)
+}
+
+/// Returns the fixtures of the release that introduced a data format.
+fn fixtures_of_format(format: u8) -> PathBuf {
+    Path::new(FIXTURES).join(releases_since(format).next().unwrap())
 }
 
 fn format_of(release: &str) -> u8 {
@@ -66,19 +87,17 @@ fn format_of(release: &str) -> u8 {
 }
 
 /// A copy of what a release has stored.
-struct Stored {
+pub(super) struct Stored {
     directory: Directory,
     format: u8,
     /// The ids that the release gave out, by place and round.
     recorded: Value,
     /// The binary that opens a standalone node.
     server: String,
-    /// Whether it has grants, and reservations on split chains.
-    has_credits: bool,
 }
 
 impl Stored {
-    fn for_release(release: &str, test: &str) -> Self {
+    pub(super) fn for_release(release: &str, test: &str) -> Self {
         let name = format!("{test}-{release}");
         Self::copy(&Path::new(FIXTURES).join(release), format_of(release), &name)
     }
@@ -88,7 +107,7 @@ impl Stored {
         copy(from, &directory.0);
         directory.write("policy.toml", &policy(format));
         let recorded = serde_json::from_slice(&fs::read(from.join("given.json")).unwrap()).unwrap();
-        Self { directory, format, recorded, server: binary().to_owned(), has_credits: format > 5 }
+        Self { directory, format, recorded, server: binary().to_owned() }
     }
 
     fn path(&self, name: &str) -> String {
@@ -106,7 +125,7 @@ impl Stored {
     }
 
     /// Compares the values that were stored at a place, `single` or `cluster`, and changes none.
-    fn assert_values(&self, daemon: &Daemon, place: &str) {
+    pub(super) fn assert_values(&self, daemon: &Daemon, place: &str) {
         ROUNDS.iter().for_each(|round| assert_round(daemon, round, &self.recorded[place][round]));
         if self.format > 3 {
             format_4::assert_values(daemon, &self.recorded[place]);
@@ -114,15 +133,12 @@ impl Stored {
         if self.format > 4 {
             format_5::assert_values(daemon, &self.recorded[place]);
         }
-        if self.has_credits {
-            format_6::assert_rounds(daemon, "values credits", &self.recorded[place]);
+        if self.format > 5 {
             let totals = match self.format {
-                6 => "values credits, in format 6 only",
-                _ => "values credits, from format 7 on",
+                6 => "values, in format 6 only",
+                _ => "values, from format 7 on",
             };
             format_6::assert_rounds(daemon, totals, &self.recorded[place]);
-        }
-        if self.format > 5 {
             format_6::assert_rounds(daemon, "values", &self.recorded[place]);
         }
         if self.format > 6 {
@@ -130,6 +146,9 @@ impl Stored {
         }
         if self.format > 7 {
             format_8::assert_values(daemon, &self.recorded[place]);
+        }
+        if self.format > 8 {
+            format_9::assert_values(daemon, &self.recorded[place]);
         }
         if self.recorded[place]["before_skip"].is_object() {
             match self.format {
@@ -147,8 +166,8 @@ impl Stored {
         if self.format > 4 {
             format_5::assert_ends(daemon, &self.recorded[place]);
         }
-        if self.has_credits {
-            format_6::assert_rounds(daemon, "end credits", &self.recorded[place]);
+        if self.format == 6 {
+            format_6::assert_rounds(daemon, "end, in format 6 only", &self.recorded[place]);
         }
         if self.format > 5 {
             format_6::assert_rounds(daemon, "end", &self.recorded[place]);
@@ -156,8 +175,11 @@ impl Stored {
         if self.format > 6 {
             format_7::assert_ends(daemon, &self.recorded[place]);
         }
+        if self.format > 8 {
+            format_9::assert_ends(daemon, &self.recorded[place]);
+        }
         if self.format > 7 {
-            format_8::assert_ends(daemon);
+            format_8::assert_ends(daemon, self.format);
         }
     }
 
@@ -183,9 +205,6 @@ impl Stored {
             format_5::assert_once(&daemon, "values late");
             format_5::assert_rounds(&daemon, "values of the directory", &self.recorded["single"]);
         }
-        if self.has_credits {
-            format_6::run_once(binary(), &daemon, "values late credits");
-        }
         if self.format > 5 {
             format_6::run_once(binary(), &daemon, "values late");
         }
@@ -195,17 +214,47 @@ impl Stored {
         if self.format > 7 {
             format_8::assert_history(&daemon, &self.recorded["single"]["late_policy_history"]);
         }
+        if self.format > 8 {
+            format_9::run(binary(), &daemon, "values late");
+        }
         daemon
     }
 
-    /// Starts the cluster, and compares all values at each node. One node has everything in its
-    /// snapshot, one has everything in its log, and one has half in each.
-    fn assert_cluster(&self) {
-        let (_lock, mut fleet) = fleet_of("stored-cluster", self.format);
+    /// Moves the cluster's data directories into a fleet, and starts no node. The caller can choose
+    /// each node's binary, and must hold the socket until the fleet is dropped.
+    ///
+    /// The first node has half of the state in its snapshot and half in its log. The second has
+    /// everything in its snapshot, and the third has everything in its log.
+    pub(super) fn plan_cluster(&self) -> (UdpSocket, Fleet) {
+        let (lock, fleet) = fleet_of("stored-cluster", &policy(self.format));
         for node in 0..3 {
             fs::rename(self.path(&format!("node-{}", node + 1)), fleet.data_directory(node))
                 .unwrap();
         }
+        // A peek fails during an election, which a busy machine could cause.
+        let mut fleet = fleet.with_long_election_timeout();
+        if self.format > 4 {
+            fleet.flags.push("--self-replace".to_owned());
+        }
+        (lock, fleet)
+    }
+
+    /// Waits until the running nodes are ready, and compares all values at each of them.
+    pub(super) fn assert_cluster_values(&self, fleet: &Fleet) {
+        fleet.await_ready();
+        if self.format > 3 {
+            // This brings back the limit that the last policy lacks.
+            fleet.leader_command(&["policy", "apply", &self.path("policy.toml")]).assert_success();
+        }
+        for node in fleet.running() {
+            fleet.await_caught_up(node, fleet.leader());
+            self.assert_values(fleet.node(node), "cluster");
+        }
+    }
+
+    /// Starts the whole cluster, and compares all values and the nodes' state hashes.
+    fn assert_cluster(&self) {
+        let (_lock, mut fleet) = self.plan_cluster();
         if self.format > 3 {
             let replayed = &self.recorded["cluster"]["replayed"];
             let to = replayed["to"].to_string();
@@ -214,20 +263,9 @@ impl Stored {
                 replayed["hash"]
             );
         }
-        // A peek fails during an election, which a busy machine could cause.
-        fleet.flags.push("--election-timeout=1s".to_owned());
-        if self.format > 4 {
-            fleet.flags.push("--self-replace".to_owned());
-        }
         let started = Instant::now();
         fleet.restart(&[0, 1, 2]);
-        fleet.await_ready();
-        if self.format > 3 {
-            // This brings back the limit that the last policy lacks.
-            fleet.leader_command(&["policy", "apply", &self.path("policy.toml")]).assert_success();
-            (0..3).for_each(|node| fleet.await_caught_up(node, fleet.leader()));
-        }
-        (0..3).for_each(|node| self.assert_values(fleet.node(node), "cluster"));
+        self.assert_cluster_values(&fleet);
         if self.format > 4 {
             let recorded = &self.recorded["cluster"];
             assert_eq!(members(&fleet), recorded["members"]);
@@ -303,13 +341,13 @@ fn files(top: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 
 /// Three nodes and a spare one, at the peer addresses that the fixtures have. The socket keeps other tests
 /// from them. It comes first, so that it is dropped after the nodes have ended.
-fn fleet_of(name: &str, format: u8) -> (UdpSocket, Fleet) {
+fn fleet_of(name: &str, policy: &str) -> (UdpSocket, Fleet) {
     let address = |node: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, 19_440 + node));
     // Otherwise this could hold the addresses while it waits for a test that needs the whole machine.
     lock_shared();
     // Another test may have them for as long as it takes to record a cluster.
     let lock = eventually_within(10 * WAIT_TIMEOUT, || UdpSocket::bind(address(0)));
-    let mut fleet = Fleet::plan(name, &policy(format), 4);
+    let mut fleet = Fleet::plan(name, policy, 4);
     // The log records this path, and a fixture must have none of the machine that made it.
     fleet.policy = "policy.toml".to_owned();
     fleet.flags = RESP.map(str::to_owned).to_vec();
@@ -365,25 +403,41 @@ fn a_cluster_of_each_release_loads_completely() {
         .for_each(|(release, _)| Stored::for_release(release, "cluster").assert_cluster());
 }
 
+/// The remaining nodes never learn which version the missing member runs.
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn a_cluster_of_each_release_loads_with_any_one_member_missing() {
+    for (release, _) in RELEASES {
+        for nodes in [[0, 1], [0, 2], [1, 2]] {
+            println!("the nodes {nodes:?} of {release}");
+            let stored = Stored::for_release(release, "quorum");
+            let (_lock, mut fleet) = stored.plan_cluster();
+            fleet.restart(&nodes);
+            stored.assert_cluster_values(&fleet);
+        }
+    }
+}
+
+/// The releases up to data format 3 stored a bucket without its rate.
+#[test]
+fn a_bucket_that_a_release_has_stored_keeps_its_units_under_another_rate() {
+    for (release, _) in RELEASES {
+        let stored = Stored::for_release(release, "bucket");
+        let daemon = stored.serve("single");
+        let set = ["override", "set", "shop.bucket", "user=ada", "50/day burst 5000"];
+        daemon.admin_command(&set).assert_success();
+        let left = scenario::left(&daemon, &[ORDER[0], ORDER[1], "user=ada"]);
+        assert_eq!(left["bucket"], 5000 - 7, "{release}");
+    }
+}
+
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn backups_and_snapshots_of_each_release_are_restored() {
-    let files = [
-        (FIRST, "node-2/000000000001.snap", "cluster"),
-        (SECOND, "single.backup", "single"),
-        (SECOND, "cluster.backup", "cluster"),
-        (THIRD, "single.backup", "single"),
-        (THIRD, "cluster.backup", "cluster"),
-        (FOURTH, "single.backup", "single"),
-        (FOURTH, "cluster.backup", "cluster"),
-        (FIFTH, "single.backup", "single"),
-        (FIFTH, "cluster.backup", "cluster"),
-        (SIXTH, "single.backup", "single"),
-        (SIXTH, "cluster.backup", "cluster"),
-        (SEVENTH, "single.backup", "single"),
-        (SEVENTH, "cluster.backup", "cluster"),
-    ];
-    for (release, file, place) in files {
+    let backups = releases_since(3).flat_map(|release| {
+        [(release, "single.backup", "single"), (release, "cluster.backup", "cluster")]
+    });
+    for (release, file, place) in backups.chain([(FIRST, "node-2/000000000001.snap", "cluster")]) {
         let stored = Stored::for_release(release, "restore");
         let report = run(&mut command(["snapshot", "inspect", &stored.path(file), "--json"]))
             .assert_success();
@@ -394,7 +448,7 @@ fn backups_and_snapshots_of_each_release_are_restored() {
 
 #[test]
 fn the_webhook_events_that_a_release_could_not_deliver_are_delivered() {
-    for release in [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH] {
+    for release in releases_since(4) {
         let stored = Stored::for_release(release, "notices");
         let mut serve = stored.serve_command("single");
         let receiver = add_webhook(&mut serve, &stored.directory);

@@ -12,6 +12,7 @@ use std::path::Path;
 use tollkeeper::config::{Config, RawSettings};
 use tollkeeper_testkit::{Directory, Fleet, command, http, run};
 
+use crate::compatibility::releases::last_release_fixture;
 use crate::docs::openapi::{operations, page};
 use crate::frontends::http_and_redis::{serve, serve_policy};
 
@@ -373,23 +374,10 @@ fn the_first_pages_stay_short() {
     );
 }
 
-/// The alerts, messages and packages of 4a8c29b have these links, except that the OpenAPI files of
-/// 0.4.0 and 0.5.0 link to `reference/credits.md`. Later releases also have the listed links.
+/// The list has the links to the manual in the release's binary, alerts, packages and OpenAPI file.
 #[test]
-fn the_links_of_releases_still_resolve() {
-    let links = "cluster.md#alarms cluster.md#clocks cluster.md#something-is-wrong cluster.md#status \
-        cluster.md#when-a-majority-is-lost deploy.md memory.md metrics.md#alerts node.md#a-full-disk \
-        node.md#callers-that-get-no-decision node.md#certificates node.md#counters \
-        node.md#counters-of-redis-clients node.md#reservations node.md#the-budget openapi.json \
-        policy.md#errors policy.md#notices policy.md#reports redis-commands.md redis-scripts.md \
-        reference/credits.md reservations.md";
-    let listed = concat!(
-        include_str!("../../fixtures/releases/7aae892/links.txt"),
-        include_str!("../../fixtures/releases/18acff6/links.txt"),
-        include_str!("../../fixtures/releases/c0dd18d/links.txt"),
-        include_str!("../../fixtures/releases/99ff5d5b/links.txt")
-    );
-    for link in links.split(' ').chain(listed.lines()) {
+fn the_links_of_the_last_release_still_resolve() {
+    for link in fs::read_to_string(last_release_fixture("links.txt")).unwrap().lines() {
         assert!(leads_somewhere("docs/README.md", link), "{link}");
     }
 }

@@ -2,9 +2,7 @@
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::http::{get, post};
-use tollkeeper_testkit::{Daemon, Directory, Fleet, binary, command, run};
-
-use crate::compatibility::releases::binary_of_format;
+use tollkeeper_testkit::{Daemon, Directory, Fleet, command, run};
 
 const POLICY: &str = r#"
 schema = 1
@@ -90,35 +88,6 @@ fn a_tier_is_set_while_a_node_is_down_and_reaches_a_node_that_joins() {
     let url = format!("http://{}/readyz", fleet.node_addresses[3].admin);
     fleet.wait_for("the node knows that it is alone", |_| ureq::get(&url).call().err());
     assert_eq!(fleet.admin_command(3, &["identity", "import", &file]).code, 2);
-}
-
-/// Data format 3 has no tiers of accounts.
-#[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_tier_is_only_for_one_key_until_the_last_node_is_upgraded() {
-    let Some(old) = binary_of_format(3) else { return };
-    let mut fleet = Fleet::plan("accounts-upgrade", POLICY, 3);
-    fleet.binaries[2] = old;
-    fleet.init(3);
-    admin(fleet.node(0), "identity put key=k1 account=a7");
-    let stdout = admin(fleet.node(0), "identity put key=k2 account=a7 tier=pro");
-    assert!(stdout.contains("the tier applies only to this identity"), "{stdout}");
-    let set = ["identity", "put", "account=a7", "tier=pro"];
-    assert!(fleet.admin_command(0, &set).stderr.contains("when all nodes are upgraded"));
-    let file = fleet.directory.write("keys.csv", "key,account\nk3,a8\n");
-    let output = fleet.admin_command(0, &["identity", "import", &file, "--dry-run"]);
-    assert!(output.code == 2 && output.stderr.contains("older version"), "{output:?}");
-    for node in [0, 2] {
-        fleet.await_caught_up(node, 0);
-        assert_eq!(tiers(fleet.node(node)), json!(["free", "pro", "free"]));
-    }
-    fleet.stop(2);
-    fleet.binaries[2] = binary().to_owned();
-    fleet.restart(&[2]);
-    fleet.wait_for("the tier is taken", |fleet| {
-        (fleet.admin_command(0, &set).code == 0).then_some(())
-    });
-    assert_eq!(tiers(fleet.node(0)), json!(["pro", "pro", "pro"]));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use tollkeeper_testkit::{Daemon, Fleet, avoid_midnight, binary, http};
 
-use crate::compatibility::releases::binary_of_format;
+use crate::compatibility::releases::last_release_binary;
 
 /// A policy with these lines, and with limits that only take up `ballast` numbers.
 fn policy(lines: &[&str], ballast: usize) -> String {
@@ -55,17 +55,10 @@ fn a_new_limit_inherits_nothing_with_its_id() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn limit_ids_that_format_7_has_reused_survive_an_upgrade() {
-    let Some(old) = binary_of_format(7) else { return };
-    reuse_numbers("numbers-7", &old);
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
-fn limit_ids_that_format_8_has_reused_survive_an_upgrade() {
-    let Some(old) = binary_of_format(8) else { return };
-    reuse_numbers("numbers-8", &old);
+#[ignore = "needs the binary of the last release; .ci/run runs it"]
+fn limit_ids_that_the_last_release_has_reused_survive_an_upgrade() {
+    let Some(old) = last_release_binary() else { return };
+    reuse_numbers("numbers-upgrade", &old);
 }
 
 /// A cluster of `first_binary` reuses a number. Then two of its nodes restart with this build.
@@ -83,9 +76,7 @@ fn reuse_numbers(name: &str, first_binary: &str) {
     let reservation = send_request(node, "/v1/reserve", "held", "a", 1)["reservation"]["id"].take();
     apply(node, &policy(&[], 4093)).unwrap();
     let refusal = apply(node, &policy(&[NEW], 4094)).unwrap_err();
-    // Release 0.5.0 has the second wording.
-    let advice = ["wait for their reservations to end", "let their reservations end"];
-    assert!(advice.iter().any(|words| refusal.contains(words)), "{refusal}");
+    assert!(refusal.contains("wait for their reservations to end"), "{refusal}");
 
     // The new limit reuses the id of `seats`.
     apply(node, &policy(&[NEW], 0)).unwrap();
@@ -109,24 +100,5 @@ fn reuse_numbers(name: &str, first_binary: &str) {
     assert_eq!([2, 1].map(|cost| allows(node, "seats", "a", cost)), [false, true]);
     assert!(allows(node, "new", "a", 3));
     assert_eq!(billed(node, "new"), [5]);
-    fleet.assert_tables_are_equal();
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_cluster_that_has_run_out_accepts_new_limits_once_it_is_upgraded() {
-    let Some(old) = binary_of_format(6) else { return };
-    let mut fleet =
-        Fleet::plan("numbers-upgrade", &policy(&[], 4095), 3).with_long_election_timeout();
-    let new = std::mem::replace(&mut fleet.binaries[2], old);
-    fleet.init(3);
-    let next = policy(&[NEW], 0);
-    let refusal = apply(fleet.node(0), &next).unwrap_err();
-    assert!(refusal.contains("upgrade all nodes"), "{refusal}");
-
-    fleet.stop(2);
-    fleet.binaries[2] = new;
-    fleet.restart(&[2]);
-    fleet.wait_for("the policy is taken", |fleet| apply(fleet.node(2), &next).ok());
     fleet.assert_tables_are_equal();
 }

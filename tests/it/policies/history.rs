@@ -14,7 +14,7 @@ use tollkeeper_testkit::{
     until,
 };
 
-use crate::compatibility::releases::binary_of_format;
+use crate::compatibility::releases::last_release_binary;
 
 /// Returns a policy with this daily quota, and a second limit per `attribute`.
 fn policy(quota: u64, attribute: &str) -> String {
@@ -560,64 +560,13 @@ fn a_watch_notices_a_missing_api_and_missing_traffic() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_mixed_cluster_applies_policies_and_starts_its_history_after_the_upgrade() {
-    let Some(old) = binary_of_format(7) else { return };
+#[ignore = "needs the binary of the last release; .ci/run runs it"]
+fn nodes_of_the_last_release_and_of_this_build_share_one_history() {
+    let Some(old) = last_release_binary() else { return };
     let mut fleet = Fleet::plan("policy-history-mixed", &policy(1000, "user"), 3);
-    fleet.binaries[2].clone_from(&old);
-    let mut fleet = fleet.with_long_election_timeout().started(3);
-    let admins: Vec<SocketAddr> = fleet.node_addresses.iter().map(|node| node.admin).collect();
-
-    // Both releases lead, and both receive the command.
-    for (leader, node, quota) in [(2, 0, 20), (0, 2, 30), (0, 1, 40)] {
-        fleet.make_leader(leader);
-        let applied = apply(admins[node], &fleet.directory, quota, &["--strict"]).assert_success();
-        assert!(applied.stdout.contains("`policy rollback` cannot undo"), "{applied:?}");
-        let expected = policy(quota, "user");
-        until("all nodes have the policy", || {
-            admins.iter().all(|at| running_text(*at) == expected)
-        });
-    }
-    for admin in [admins[0], admins[2]] {
-        assert_refused(&policy_command(admin, &["rollback"]), "upgrade it first");
-        assert_refused(
-            &apply(admin, &fleet.directory, 1, &["--watch", "1s"]),
-            "could not roll back",
-        );
-    }
-    let files = json!([{ "name": "a.toml", "text": policy(7, "user") }]);
-    let conditional = json!({ "origin": "test", "files": files, "replaces": 1 });
-    assert_eq!(http::post(admins[0], "/v1/policy", &conditional.to_string()).status, 409);
-
-    fleet.admin_command(2, &["cluster", "snapshot"]).assert_success();
-    fleet.stop(2);
-    fleet.binaries[2] = binary().to_owned();
-    fleet.restart(&[2]);
-    fleet.await_ready();
-    let is_enabled =
-        |at: &SocketAddr| http::get(*at, "/v1/policy/history").json()["disabled"].is_null();
-    until("the history is enabled", || admins.iter().all(is_enabled));
-
-    // The old command still works, and is recorded.
-    let file = fleet.directory.write("old.toml", &policy(50, "user"));
-    let mut old_apply = command_for(&old, ["policy", "apply", &file, "--admin"]);
-    run(old_apply.arg(admins[2].to_string())).assert_success();
-    policy_command(admins[2], &["rollback"]).assert_success();
-    assert_eq!(quotas(admins[2]), [(3, 40), (2, 50), (1, 40)]);
-    until("all nodes agree", || admins.iter().all(|at| history(*at) == history(admins[2])));
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
-fn nodes_of_format_8_and_of_this_build_share_one_history() {
-    let Some(old) = binary_of_format(8) else { return };
-    let mut fleet = Fleet::plan("policy-history-format-8", &policy(1000, "user"), 3);
     fleet.binaries[2] = old;
     let fleet = fleet.with_long_election_timeout().started(3);
     let admins: Vec<SocketAddr> = fleet.node_addresses.iter().map(|node| node.admin).collect();
-    let is_enabled =
-        |at: &SocketAddr| http::get(*at, "/v1/policy/history").json()["disabled"].is_null();
-    until("the history is enabled", || admins.iter().all(is_enabled));
 
     // Each build leads while the other receives the commands.
     for (leader, node, quota) in [(2, 0, 20), (0, 2, 30)] {
@@ -627,13 +576,12 @@ fn nodes_of_format_8_and_of_this_build_share_one_history() {
     }
     assert_eq!(quotas(admins[2]), [(5, 1000), (4, 30), (3, 1000), (2, 20), (1, 1000)]);
 
-    // Through either build, a watch judges as the release does.
+    // Through either build, a watch rolls back a harmful policy.
     for node in [0, 2] {
         let output = under_traffic(admins[1], || {
             apply(admins[node], &fleet.directory, 1, &["--watch", "1min"])
         });
-        assert!(output.stderr.contains("a server runs an older release"), "{output:?}");
-        assert!(output.code == 1 && output.stderr.contains("errors of `shop` rose"), "{output:?}");
+        assert_eq!(output.code, 1, "{output:?}");
         until("all nodes have rolled back", || {
             admins.iter().all(|at| running_text(*at) == policy(1000, "user"))
         });
@@ -642,9 +590,9 @@ fn nodes_of_format_8_and_of_this_build_share_one_history() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
+#[ignore = "needs the binary of the last release; .ci/run runs it"]
 fn a_standalone_history_does_not_prevent_a_downgrade() {
-    let Some(old) = binary_of_format(7) else { return };
+    let Some(old) = last_release_binary() else { return };
     let directory = Directory::new("policy-history-downgrade");
     let [data, own, backup, restored] =
         ["data", "own.toml", "backup", "restored"].map(|name| path(&directory, name));

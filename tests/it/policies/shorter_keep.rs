@@ -7,15 +7,11 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::{
-    Daemon, Directory, FAKETIME, Fleet, StartingDaemon, avoid_midnight, binary, command,
-    command_for, http, report_skipped, run, until,
+    Daemon, Directory, FAKETIME, Fleet, StartingDaemon, avoid_midnight, command, http,
+    report_skipped, run, until,
 };
 
-use crate::compatibility::feature_gates::{LATEST_FORMAT, await_format};
-use crate::compatibility::releases::binary_of_format;
 use crate::frontends::http_and_redis::serve_policy;
-
-const DAY: i64 = 86_400;
 
 fn policy(keep_days: u32) -> String {
     format!(
@@ -131,30 +127,30 @@ impl Standalone {
         avoid_midnight();
         let directory = Directory::new(name);
         let node = Self { data: directory.0.join("data").display().to_string(), directory };
-        let daemon = node.serve(binary(), 0);
+        let daemon = node.serve(0);
         check(&daemon);
         stop(daemon);
 
-        let daemon = node.serve(binary(), 20);
+        let daemon = node.serve(20);
         apply(&daemon, &node.directory, 10, &[]);
         daemon.kill();
         daemon.wait();
         Some(node)
     }
 
-    fn command(program: &str, day: i64, words: &[&str]) -> Command {
-        let mut command = command_for(program, words);
+    fn command(day: i64, words: &[&str]) -> Command {
+        let mut command = command(words);
         command.env("LD_PRELOAD", FAKETIME).env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         command.env("FAKETIME", format!("+{day}d"));
         command
     }
 
-    fn serve(&self, program: &str, day: i64) -> Daemon {
-        Self::serve_data(program, day, &self.data, &write_policy(&self.directory, 400))
+    fn serve(&self, day: i64) -> Daemon {
+        Self::serve_data(day, &self.data, &write_policy(&self.directory, 400))
     }
 
-    fn serve_data(program: &str, day: i64, data: &str, policy: &str) -> Daemon {
-        let mut serve = Self::command(program, day, &["serve", "--data", data, "--policy", policy]);
+    fn serve_data(day: i64, data: &str, policy: &str) -> Daemon {
+        let mut serve = Self::command(day, &["serve", "--data", data, "--policy", policy]);
         serve.args(["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--workers", "1"]);
         StartingDaemon::spawn(&mut serve).wait_ready()
     }
@@ -182,7 +178,7 @@ fn the_deadline_of_a_standalone_node_survives_a_crash_and_a_backup() {
     let Some(node) = Standalone::with_grace_period("keep-restart") else { return };
     let [backup, restored] =
         ["backup", "restored"].map(|name| node.directory.0.join(name).display().to_string());
-    let daemon = node.serve(binary(), 26);
+    let daemon = node.serve(26);
     assert_eq!(count_totals(&daemon), 1);
     let scheduled = deletions(&daemon, 10);
     assert_eq!(scheduled[0]["totals"], 1);
@@ -196,13 +192,11 @@ fn the_deadline_of_a_standalone_node_survives_a_crash_and_a_backup() {
     assert_eq!(std::fs::read(format!("{member}/instance")).unwrap()[8], 9);
 
     // The deadline has not moved with the restarts.
-    let daemon = node.serve(binary(), 28);
+    let daemon = node.serve(28);
     until("the total is deleted", || count_totals(&daemon) == 0);
 
-    run(&mut Standalone::command(binary(), 26, &["restore", &backup, "--data", &restored]))
-        .assert_success();
-    let serve =
-        |day| Standalone::serve_data(binary(), day, &restored, &format!("{restored}/policy"));
+    run(&mut Standalone::command(26, &["restore", &backup, "--data", &restored])).assert_success();
+    let serve = |day| Standalone::serve_data(day, &restored, &format!("{restored}/policy"));
     let daemon = serve(26);
     assert_eq!(deletions(&daemon, 10), scheduled);
     daemon.admin_command(&["policy", "rollback"]).assert_success();
@@ -212,25 +206,10 @@ fn the_deadline_of_a_standalone_node_survives_a_crash_and_a_backup() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
-fn format_8_loads_a_standalone_node_with_a_grace_period_and_deletes_at_once() {
-    let Some(old) = binary_of_format(8) else { return };
-    let Some(node) = Standalone::with_grace_period("keep-downgrade") else { return };
-    let daemon = node.serve(&old, 21);
-    assert_eq!(count_totals(&daemon), 0);
-    check(&daemon);
-    stop(daemon);
-
-    let daemon = node.serve(binary(), 21);
-    assert_eq!((count_totals(&daemon), deletions(&daemon, 10)), (1, json!([])));
-}
-
-#[test]
 fn all_nodes_of_a_cluster_and_its_backups_have_the_same_deadline() {
     avoid_midnight();
     let mut fleet =
         Fleet::plan("keep-cluster", &policy(400), 3).with_long_election_timeout().started(3);
-    await_format(&fleet, LATEST_FORMAT);
     check(fleet.node(0));
     // Today's total is more than a day old at the deadline.
     apply(fleet.node(0), &fleet.directory, 1, &[]);
@@ -252,40 +231,10 @@ fn all_nodes_of_a_cluster_and_its_backups_have_the_same_deadline() {
     run(&mut command(["restore", &backup, "--data", &restored])).assert_success();
     let standalone = serve_policy(&format!("{restored}/policy"), &["--data", &restored]);
     assert_eq!(deletions(&standalone, 1), scheduled);
-    assert!(std::fs::read(format!("{restored}/instance")).unwrap()[8] <= 8);
 
     apply(fleet.node(follower), &fleet.directory, 1, &["--delete-now"]);
     until("no node has a grace period", || {
         (0..3).all(|node| deletions(fleet.node(node), 1) == json!([]))
     });
-    fleet.assert_tables_are_equal();
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
-fn beside_format_8_the_preview_says_that_the_deletion_is_immediate() {
-    let Some(old) = binary_of_format(8) else { return };
-    avoid_midnight();
-    let mut fleet = Fleet::plan("keep-mixed", &policy(400), 3).with_long_election_timeout();
-    if !fleet.fake_clocks() {
-        return;
-    }
-    fleet.binaries[2] = old;
-    fleet.init(3);
-    check(fleet.node(0));
-    fleet.stop_all();
-    (0..3).for_each(|node| drop(fleet.set_clock(node, 30 * DAY)));
-    fleet.restart(&[0, 1, 2]);
-    fleet.await_ready();
-    fleet.leader_command(&["cluster", "clock", "--repair"]).assert_success();
-
-    // The node of the release cannot count, and does not know `delete_now`.
-    let preview = apply(fleet.node(2), &fleet.directory, 100, &["--delete-now"]);
-    assert!(preview.contains("older than 100day will be deleted immediately"), "{preview}");
-    fleet.await_caught_up(0, 2);
-    let preview = apply(fleet.node(0), &fleet.directory, 10, &[]);
-    assert!(preview.contains("1 usage total ") && preview.contains("immediately"), "{preview}");
-    until("the total is deleted", || (0..3).all(|node| count_totals(fleet.node(node)) == 0));
-    apply(fleet.node(0), &fleet.directory, 5, &["--delete-now"]);
     fleet.assert_tables_are_equal();
 }

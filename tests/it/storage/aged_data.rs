@@ -6,7 +6,7 @@ use tollkeeper_testkit::{
     Daemon, Directory, Fleet, StartingDaemon, binary, command, command_for, run,
 };
 
-use crate::compatibility::releases::binary_of_format;
+use crate::compatibility::releases::last_release_binary;
 use crate::support::background_load::{self, Traffic};
 
 const YEAR: u64 = 365 * 86_400 * SECOND;
@@ -63,15 +63,9 @@ fn a_node_of_thirty_years_keeps_its_buckets_across_restarts_and_changes_of_quota
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
-fn a_bucket_that_a_release_has_stored_keeps_its_units() {
-    [3, 4, 5, 6, 7, 8]
-        .into_iter()
-        .filter_map(binary_of_format)
-        .for_each(|old| assert_keeps_its_units(&old));
-}
-
-fn assert_keeps_its_units(old: &str) {
+#[ignore = "needs the binary of the last release; .ci/run runs it"]
+fn a_bucket_that_the_last_release_has_stored_keeps_its_units() {
+    let Some(old) = last_release_binary() else { return };
     let directory = Directory::new("years-stored");
     let policy = directory.write("policy.toml", &format!("schema = 1\n{BUCKETS}"));
     let data = directory.0.join("data").display().to_string();
@@ -84,10 +78,10 @@ fn assert_keeps_its_units(old: &str) {
         assert!(daemon.wait().0.success());
         answer
     };
-    assert_eq!(serve(old, "free", 20), (true, 0));
+    assert_eq!(serve(&old, "free", 20), (true, 0));
     assert_eq!(serve(binary(), "pro", 980), (true, 4000));
     // A standalone node can still be downgraded.
-    assert_eq!(serve(old, "pro", 1000), (true, 3000));
+    assert_eq!(serve(&old, "pro", 1000), (true, 3000));
 }
 
 /// One node misses the moment. It comes back with a snapshot from before it.

@@ -12,7 +12,7 @@ use tollkeeper_testkit::{
     Daemon, Directory, Fleet, StartingDaemon, binary, command_for, eventually, http,
 };
 
-use super::{FIFTH, FOURTH, RELEASES, RESP, SEVENTH, SIXTH, Stored, binary_of_format, format_of};
+use super::{RESP, Stored, last_release_binary, releases_since};
 
 /// How the releases from 0.3.0 on begin the file `applied-policy` if they run without `--policy`.
 const WITHOUT_FILES: [u8; 8] = 0x84f0_0053_f338_ebb9_u64.to_le_bytes();
@@ -47,15 +47,10 @@ fn version(daemon: &Daemon) -> String {
     http::get(daemon.admin, "/v1/status").json()["policy"]["version"].as_str().unwrap().to_owned()
 }
 
-/// The binaries of the releases to which a node can be downgraded.
-fn old_programs() -> impl Iterator<Item = String> {
-    RELEASES.into_iter().skip(1).filter_map(|(_, format)| binary_of_format(format))
-}
-
 /// Single nodes of earlier releases had no `policy apply`.
 #[test]
 fn the_applied_policy_in_the_data_of_a_release_stays_until_the_node_gets_files() {
-    for release in [FOURTH, FIFTH, SIXTH, SEVENTH] {
+    for release in releases_since(5) {
         let stored = Stored::for_release(release, "built-in");
         let file = stored.path("single/applied-policy");
         // The fixtures were recorded with `--policy`.
@@ -74,72 +69,67 @@ fn the_applied_policy_in_the_data_of_a_release_stays_until_the_node_gets_files()
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the binary of the last release; .ci/run runs it"]
 fn an_applied_policy_survives_an_upgrade_and_a_downgrade() {
-    for old in
-        [FOURTH, FIFTH, SIXTH, SEVENTH].map(format_of).into_iter().filter_map(binary_of_format)
-    {
-        let directory = Directory::new("built-in-applied");
-        let mut applied = None;
+    let Some(old) = last_release_binary() else { return };
+    let directory = Directory::new("built-in-applied");
+    let mut applied = None;
 
-        for (executable, left) in [(old.as_str(), 9), (binary(), 8), (old.as_str(), 7)] {
-            let daemon = serve(executable, &directory);
-            if let Some(applied) = &applied {
-                assert_eq!(&source(&daemon), applied, "{executable}");
-            }
-
-            let text = applied.insert(format!("{SHOP}# {left}\n"));
-            daemon
-                .admin_command(&["policy", "apply", &directory.write("shop.toml", text)])
-                .assert_success();
-            assert_eq!(left_after(&daemon, &ORDER), left, "{executable}");
-            stop(daemon);
-
-            let file = fs::read(directory.0.join("single/applied-policy")).unwrap();
-            assert!(file.starts_with(&WITHOUT_FILES), "{executable}");
+    for (executable, left) in [(old.as_str(), 9), (binary(), 8), (old.as_str(), 7)] {
+        let daemon = serve(executable, &directory);
+        if let Some(applied) = &applied {
+            assert_eq!(&source(&daemon), applied, "{executable}");
         }
+
+        let text = applied.insert(format!("{SHOP}# {left}\n"));
+        daemon
+            .admin_command(&["policy", "apply", &directory.write("shop.toml", text)])
+            .assert_success();
+        assert_eq!(left_after(&daemon, &ORDER), left, "{executable}");
+        stop(daemon);
+
+        let file = fs::read(directory.0.join("single/applied-policy")).unwrap();
+        assert!(file.starts_with(&WITHOUT_FILES), "{executable}");
     }
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the binary of the last release; .ci/run runs it"]
 fn counters_of_the_built_in_policy_survive_an_upgrade_and_a_downgrade() {
-    for old in old_programs() {
-        let directory = Directory::new("built-in-counters");
-        let began = Instant::now();
+    let Some(old) = last_release_binary() else { return };
+    let directory = Directory::new("built-in-counters");
+    let began = Instant::now();
 
-        for (executable, left) in [(old.as_str(), 80), (binary(), 40), (old.as_str(), 0)] {
-            let daemon = serve(executable, &directory);
-            let found = left_after(&daemon, &[&IMAGE[..], &["--cost", "40"]].concat());
-            let refilled = began.elapsed().as_secs() + 1;
-            assert!(found <= left + refilled, "{executable} has {found} left");
-            if executable == binary() {
-                assert_eq!(source(&daemon), BUILT_IN.text);
-            }
-            stop(daemon);
+    for (executable, left) in [(old.as_str(), 80), (binary(), 40), (old.as_str(), 0)] {
+        let daemon = serve(executable, &directory);
+        let found = left_after(&daemon, &[&IMAGE[..], &["--cost", "40"]].concat());
+        let refilled = began.elapsed().as_secs() + 1;
+        assert!(found <= left + refilled, "{executable} has {found} left");
+        if executable == binary() {
+            assert_eq!(source(&daemon), BUILT_IN.text);
         }
+        stop(daemon);
     }
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the binary of the last release; .ci/run runs it"]
 fn a_cluster_keeps_the_policy_of_its_log_whatever_is_built_into_its_nodes() {
-    for old in old_programs() {
-        let mut fleet = Fleet::plan("built-in-cluster", SHOP, 3);
-        let shop = std::mem::take(&mut fleet.policy);
-        fleet.binaries.fill(old.clone());
-        fleet.init(3);
-        let of_old_example = version(fleet.node(0));
-        assert_kept(&mut fleet, binary(), &of_old_example);
+    let Some(old) = last_release_binary() else { return };
+    let mut fleet = Fleet::plan("built-in-cluster", SHOP, 3);
+    let shop = std::mem::take(&mut fleet.policy);
+    fleet.binaries.fill(old.clone());
+    fleet.init(3);
+    let of_old_example = version(fleet.node(0));
+    assert_kept(&mut fleet, binary(), &of_old_example);
 
-        // A new node that is the first leader gives its example to old ones.
-        for file in [fleet.directory.write("example.toml", BUILT_IN.text), shop] {
-            fleet.leader_command(&["policy", "apply", &file]).assert_success();
-            let text = fs::read_to_string(&file).unwrap();
-            let applied = format!("{:016x}", tollkeeper::policy::Policy::version_of([&*text]));
-            assert_kept(&mut fleet, &old, &applied);
-            assert_kept(&mut fleet, binary(), &applied);
-        }
+    // A new node that is the first leader gives its example to old ones.
+    for file in [fleet.directory.write("example.toml", BUILT_IN.text), shop] {
+        fleet.leader_command(&["policy", "apply", &file]).assert_success();
+        let text = fs::read_to_string(&file).unwrap();
+        let applied = format!("{:016x}", tollkeeper::policy::Policy::version_of([&*text]));
+        assert_kept(&mut fleet, &old, &applied);
+        assert_kept(&mut fleet, binary(), &applied);
     }
 }
 

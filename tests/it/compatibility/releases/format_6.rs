@@ -7,7 +7,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 use tollkeeper_testkit::{Daemon, Fleet, binary};
 
-use super::scenario::{ROUNDS, Release};
+use super::scenario::ROUNDS;
 use super::steps::Steps;
 
 /// What comes before the policy of format 5.
@@ -17,13 +17,8 @@ pub(super) const POLICY: &str = include_str!("../../../fixtures/releases/policy-
 const DEFERRED_UNITS: u64 = 13;
 
 /// Stores a round, and returns the ids that the server gave out.
-pub(super) fn store_round(release: &Release, daemon: &Daemon, round: &str) -> Value {
-    let steps = Steps { format: 6, client: &release.binary, daemon, round };
-    let mut recorded = json!({});
-    if release.stores_credits() {
-        recorded = steps.run("store credits", &recorded);
-    }
-    steps.run("store", &recorded)
+pub(super) fn store_round(client: &str, daemon: &Daemon, round: &str) -> Value {
+    Steps { format: 6, client, daemon, round }.run("store", &json!({}))
 }
 
 /// Runs the steps below a heading that belongs to no round.

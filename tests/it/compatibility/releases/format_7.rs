@@ -4,7 +4,6 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
 
 use serde_json::{Value, json};
 use tollkeeper::disk::{VerifiedSnapshot, decode_change};
@@ -14,10 +13,10 @@ use tollkeeper_protocol::client::CheckArgs;
 use tollkeeper_protocol::request::RequestId;
 use tollkeeper_testkit::{Daemon, Fleet, binary, http, until};
 
+use super::fixtures_of_format;
 use super::format_4::with_client;
 use super::scenario::{ROUNDS, last_policy};
 use super::steps::Steps;
-use super::{FIXTURES, SIXTH};
 
 /// The API that precedes the policy of format 6.
 pub(super) const POLICY: &str = include_str!("../../../fixtures/releases/policy-7.toml");
@@ -126,7 +125,7 @@ pub(super) fn assert_deferred_writes(fleet: &Fleet) {
 }
 
 fn read_fixture(name: &str) -> Vec<u8> {
-    fs::read(Path::new(FIXTURES).join(SIXTH).join(name)).unwrap()
+    fs::read(fixtures_of_format(7).join(name)).unwrap()
 }
 
 fn read_snapshot(name: &str) -> VerifiedSnapshot {

@@ -4,7 +4,6 @@
 //! in a cluster. The steps that commands can express are in `format_8.txt`.
 
 use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -15,7 +14,7 @@ use tollkeeper_testkit::{Daemon, Fleet, binary, command, eventually, http, run};
 
 use super::scenario::policy;
 use super::steps::Steps;
-use super::{FIXTURES, SEVENTH};
+use super::{LAST_FORMAT, fixtures_of_format};
 use crate::compatibility::upgrade::refunds::{RACE_FLAGS, overtake_correction};
 
 /// The API that precedes the policy of format 7.
@@ -30,8 +29,8 @@ const DEAD_NODE: u64 = 5;
 /// The time between a member's death and its removal. Its gap must end before the removal.
 const REMOVAL_DELAY: Duration = Duration::from_secs(6);
 
-fn undone_policy() -> String {
-    policy(8) + "# This change is rolled back.\n"
+fn undone_policy(format: u8) -> String {
+    policy(format) + "# This change is rolled back.\n"
 }
 
 /// A standalone node appends text to the origin of an applied policy.
@@ -51,7 +50,9 @@ pub(super) fn store(client: &str, daemon: &Daemon) {
     steps.run("store", &json!({}));
 
     let replaces = read_history(daemon)[0]["sequence"].take();
-    for (text, status) in [(undone_policy(), 200), (policy(8) + "# Too late.\n", 409)] {
+    for (text, status) in
+        [(undone_policy(LAST_FORMAT), 200), (policy(LAST_FORMAT) + "# Too late.\n", 409)]
+    {
         let files = json!([{ "name": "policy.toml", "text": text }]);
         let body =
             json!({ "origin": UNDONE_ORIGIN, "files": files, "who": "ada", "replaces": replaces });
@@ -133,19 +134,19 @@ pub(super) fn assert_history(daemon: &Daemon, recorded: &Value) {
 }
 
 /// Puts a policy from the stored history in force again.
-pub(super) fn assert_ends(daemon: &Daemon) {
+pub(super) fn assert_ends(daemon: &Daemon, format: u8) {
     let history = read_history(daemon);
     let undone = history.as_array().unwrap().iter().find(|entry| is_undone(entry)).unwrap();
     daemon.admin_command(&["policy", "rollback", &undone["sequence"].to_string()]).assert_success();
     eventually(|| {
         let source = daemon.admin_command(&["policy", "show", "--source"]).assert_success().stdout;
-        (source == undone_policy()).then_some(()).ok_or(source)
+        (source == undone_policy(format)).then_some(()).ok_or(source)
     });
 }
 
 #[test]
 fn only_the_fixtures_of_the_cluster_have_format_8() {
-    let top = Path::new(FIXTURES).join(SEVENTH);
+    let top = fixtures_of_format(8);
     for (name, format) in [("single", 7), ("node-1", 8), ("node-2", 8)] {
         assert_eq!(fs::read(top.join(name).join("instance")).unwrap()[8], format, "{name}");
     }
@@ -159,7 +160,7 @@ fn only_the_fixtures_of_the_cluster_have_format_8() {
 /// the times of the member's last contact.
 #[test]
 fn the_fixtures_have_the_last_contact_of_a_member() {
-    let bytes = fs::read(Path::new(FIXTURES).join(SEVENTH).join("cluster.backup")).unwrap();
+    let bytes = fs::read(fixtures_of_format(8).join("cluster.backup")).unwrap();
     let snapshot = VerifiedSnapshot::verify(bytes.clone().into()).unwrap();
     let mut sections = snapshot.outline().sections.iter();
     let sync_states = sections.find(|section| section.kind as u16 == 28).unwrap();

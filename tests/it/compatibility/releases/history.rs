@@ -1,4 +1,4 @@
-//! Takes a release with data format 4 or later through failures and clock changes after the
+//! Takes a release through failures and clock changes after the
 //! scenario's rounds, to produce state that only those events create.
 //!
 //! This takes a minute, so it runs only when fixtures are recorded.
@@ -33,19 +33,14 @@ pub(super) fn await_holders(fleet: &Fleet) {
 }
 
 /// Gives the cluster a removed node, a repaired clock, a window offset, a checksum, and holders
-/// that leave, are dismissed, become unresponsive and exit. Returns the number of write-offs. The
-/// clocks are `ahead` seconds ahead.
-pub(super) fn live_through(fleet: &mut Fleet, format: u8, ahead: i64) -> u64 {
+/// that leave, are dismissed, become unresponsive and exit. The clocks are
+/// `ahead` seconds ahead.
+pub(super) fn live_through(fleet: &mut Fleet, ahead: i64) {
     fleet.join(3);
     fleet.await_ready();
-    if format > 6 {
-        // The log records that a running node is asked to leave, and that it has left.
-        fleet.leader_command(&["cluster", "remove", "4"]).assert_success();
-        fleet.kill(3);
-    } else {
-        fleet.stop(3);
-        fleet.leader_command(&["cluster", "remove", "4"]).assert_success();
-    }
+    // The log records that a running node is asked to leave, and that it has left.
+    fleet.leader_command(&["cluster", "remove", "4"]).assert_success();
+    fleet.kill(3);
 
     set_clocks_back(fleet, ahead - 100);
     fleet.leader_command(&["cluster", "clock", "--repair"]).assert_success();
@@ -66,11 +61,10 @@ pub(super) fn live_through(fleet: &mut Fleet, format: u8, ahead: i64) -> u64 {
     fleet.await_ready();
     await_holders(fleet);
     fleet.assert_tables_are_equal();
-    fleet.node(0).metric(WRITE_OFFS)
 }
 
 /// Produces late charges, a node that is the second to use its stable node id, and forgiven
-/// write-offs in a cluster of format 5. Returns the total number of write-offs.
+/// write-offs. Returns the total number of write-offs.
 pub(super) fn live_through_outage(fleet: &mut Fleet) -> u64 {
     fleet.stop(1);
     fleet.stop(2);
@@ -110,11 +104,7 @@ fn set_clocks_back(fleet: &Fleet, ahead: i64) {
     };
     await_alarms(Value::is_null);
     (0..3).for_each(|node| _ = fleet.set_clock(node, ahead));
-    // Releases up to 0.5.0 have the second wording.
-    await_alarms(|alarm| {
-        let text = alarm.as_str().unwrap_or_default();
-        text.contains("are paused") || text.contains("stand still")
-    });
+    await_alarms(|alarm| alarm.as_str().is_some_and(|text| text.contains("are paused")));
 }
 
 /// Takes backups under load, until one has a counter that changed while it was written.

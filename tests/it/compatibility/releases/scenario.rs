@@ -1,4 +1,5 @@
-//! Stores every kind of state that a release supports, and verifies the values after loading.
+//! Stores every kind of state that the last release supports, and verifies the values after
+//! loading.
 //!
 //! Each round uses its own user, API key and Redis keys.
 
@@ -10,20 +11,18 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tollkeeper_protocol::client::{Answer, CheckArgs};
 use tollkeeper_protocol::request::RequestId;
-use tollkeeper_testkit::{Daemon, WAIT_TIMEOUT, binary, command_for, connect, run};
+use tollkeeper_testkit::{Daemon, WAIT_TIMEOUT, command_for, connect, run};
 
-use super::{format_4, format_5, format_6, format_7, format_8};
+use super::{format_4, format_5, format_6, format_7, format_8, format_9};
 
 const POLICY: &str = include_str!("../../../fixtures/releases/policy.toml");
 pub(super) const ROUNDS: [&str; 2] = ["ada", "bob"];
 
-const ORDER: [&str; 2] = ["POST /Orders/Ab7", "ip=2001:db8::7"];
+pub(super) const ORDER: [&str; 2] = ["POST /Orders/Ab7", "ip=2001:db8::7"];
 
-/// The binary of a release. It is its own client.
+/// The binary that stores the state. It is its own client.
 pub(super) struct Release {
     pub(super) binary: String,
-    /// Its data format. Format 2 has no reservations, principals, Redis keys or backups.
-    pub(super) format: u8,
 }
 
 /// The policy for the releases of a data format.
@@ -37,7 +36,8 @@ pub(super) fn policy(format: u8) -> String {
                 .concat()
         }
         7 => [POLICY, format_7::POLICY, &policy(6)[POLICY.len()..]].concat(),
-        _ => [POLICY, format_8::POLICY, &policy(7)[POLICY.len()..]].concat(),
+        8 => [POLICY, format_8::POLICY, &policy(7)[POLICY.len()..]].concat(),
+        _ => [POLICY, format_9::POLICY, &policy(8)[POLICY.len()..]].concat(),
     }
 }
 
@@ -47,12 +47,6 @@ pub(super) fn last_policy(format: u8) -> String {
 }
 
 impl Release {
-    /// Whether the binary can store grants, and reservations on split chains, in this format. This
-    /// build needs format 7 for them.
-    pub(super) fn stores_credits(&self) -> bool {
-        self.format > 6 || (self.format == 6 && self.binary != binary())
-    }
-
     /// Runs a command that uses the binary protocol, and returns its last answer.
     pub(super) fn run_client(&self, daemon: &Daemon, arguments: &[&str]) -> Value {
         let server = ["--json", "--server", &daemon.address.to_string()];
@@ -89,10 +83,9 @@ impl Release {
         let of_session = check_once(daemon, round, session, 1).permit.unwrap().id.to_string();
         assert!(check_once(daemon, round, session, 2).is_allowed());
 
-        let remove = if self.format == 2 { "clear" } else { "remove" };
         operate("override|set|shop.storage|user=big-ROUND|5000|--until|2100-01-01|--reason|a deal");
         operate("override|set|shop.storage|user=ROUND|off");
-        operate(&format!("override|{remove}|shop.storage|user=ROUND"));
+        operate("override|remove|shop.storage|user=ROUND");
         run_line("check|shop|PUT /files|user=big-ROUND|--cost|700");
 
         operate("identity|put|api_key=secret-ROUND|account=of-ROUND|tier=pro");
@@ -102,24 +95,15 @@ impl Release {
 
         redis(daemon, &format!("CL.THROTTLE {round} 99 1 86400 11"), 6);
         let mut recorded = json!({ "permit": held, "session": session, "of_session": of_session });
-        if self.format > 2 {
-            operate("principal|add|anonymous|--rights|all");
-            operate("principal|add|gateway-ROUND|--rights|check|--api|shop");
-            let reserved =
-                run_line("reserve|shop|PUT /files|user=open-ROUND|--cost|60|--lease|12h");
-            recorded["reservation"] = reserved["reservation"]["id"].clone();
-            redis(daemon, &format!("INCRBY hits-{round} 5"), 1);
-            redis(daemon, &format!("EXPIRE hits-{round} 9000000"), 1);
-        }
-        if self.format > 3 {
-            recorded["more"] = format_4::store_round(&self.binary, daemon, round, session);
-        }
-        if self.format > 4 {
-            recorded["paid"] = format_5::store_round(&self.binary, daemon, round, session);
-        }
-        if self.format > 5 {
-            recorded["sold"] = format_6::store_round(self, daemon, round);
-        }
+        operate("principal|add|anonymous|--rights|all");
+        operate("principal|add|gateway-ROUND|--rights|check|--api|shop");
+        let reserved = run_line("reserve|shop|PUT /files|user=open-ROUND|--cost|60|--lease|12h");
+        recorded["reservation"] = reserved["reservation"]["id"].clone();
+        redis(daemon, &format!("INCRBY hits-{round} 5"), 1);
+        redis(daemon, &format!("EXPIRE hits-{round} 9000000"), 1);
+        recorded["more"] = format_4::store_round(&self.binary, daemon, round, session);
+        recorded["paid"] = format_5::store_round(&self.binary, daemon, round, session);
+        recorded["sold"] = format_6::store_round(&self.binary, daemon, round);
         recorded
     }
 }

@@ -42,14 +42,6 @@ impl Steps<'_> {
         let lines = rest.lines().take_while(|line| !line.starts_with('['));
         let (mut kept, mut wrong) = (kept.clone(), Vec::new());
         for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
-            if heading == "store"
-                && line.contains("erased-")
-                && !line.starts_with("ask set")
-                && self.client == tollkeeper_testkit::binary()
-            {
-                // This build stores an erasure in format 6, from which no node can be downgraded.
-                continue;
-            }
             let line = self.filled(line, &kept);
             let (step, expected) = line.split_once(" => ").unwrap_or((&line, ""));
             let mut step = words(step);

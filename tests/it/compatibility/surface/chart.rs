@@ -1,12 +1,11 @@
-//! Tests that the Helm chart keeps every value of its released versions. Each release's
-//! `values.yaml` is stored next to its `surface.txt`. Also tests that the chart's versions follow
-//! the binary's.
+//! Tests that the Helm chart keeps every value of the last release, whose `values.yaml` is
+//! stored next to its `surface.txt`. Also tests that the chart's versions follow the binary's.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use crate::compatibility::releases::RELEASES;
+use crate::compatibility::releases::last_release_fixture;
 
 /// The paths of all keys that begin a line, such as `tls.secret`.
 fn value_names(yaml: &str) -> BTreeSet<String> {
@@ -28,17 +27,13 @@ fn value_names(yaml: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn no_value_of_a_released_chart_is_gone() {
+fn no_value_of_the_last_released_chart_is_gone() {
     let top = Path::new(env!("CARGO_MANIFEST_DIR"));
     let today = value_names(&fs::read_to_string(top.join("deploy/helm/values.yaml")).unwrap());
-    // The values are promised from the release of format 4 on.
-    for (release, _) in RELEASES.iter().filter(|(_, format)| *format > 3) {
-        let file = top.join("tests/fixtures/releases").join(release).join("values.yaml");
-        let released = value_names(&fs::read_to_string(file).unwrap());
-        assert!(released.contains("podMonitor.secret"), "{released:?}");
-        let removed: Vec<&String> = released.difference(&today).collect();
-        assert!(removed.is_empty(), "gone since {release}: {removed:?}");
-    }
+    let released = value_names(&fs::read_to_string(last_release_fixture("values.yaml")).unwrap());
+    assert!(released.contains("podMonitor.secret"), "{released:?}");
+    let removed: Vec<&String> = released.difference(&today).collect();
+    assert!(removed.is_empty(), "gone: {removed:?}");
 }
 
 /// Regression: release 0.6.0 had a chart of version 0.5.0.

@@ -1,10 +1,6 @@
 //! Collects a binary's commands, flags, environment variables and config keys.
 //!
-//! Most names appear in `--help` or in error messages. Hidden names are tested by passing them to
-//! the binary.
-
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
+//! The names come from `--help` and from error messages.
 
 use tollkeeper_testkit::{Directory, Output, command_for, run};
 
@@ -20,7 +16,7 @@ const NO_KEY: &str = "zz_no_such_key";
 /// Adds all names that the binary lists.
 pub(super) fn observe(binary: &str, directory: &Directory, found: &mut Surface) {
     read_help(binary, "", found);
-    let refusal = serve(binary, directory, "", None).stderr;
+    let refusal = serve(binary, directory, "").stderr;
     let (_, keys) = refusal.split_once("expected one of").expect(&refusal);
     for key in keys.split('`').skip(1).step_by(2) {
         let kinds = SAMPLES.iter().filter(|(kind, _)| takes_key(binary, directory, key, kind));
@@ -79,64 +75,14 @@ fn read_help(binary: &str, command: &str, found: &mut Surface) {
     }
 }
 
-/// Returns whether the binary accepts a name that it does not list.
-pub(super) fn is_hidden(
-    binary: &str,
-    directory: &Directory,
-    found: &Surface,
-    heading: &str,
-    name: &str,
-) -> bool {
-    if heading == "config" {
-        let (key, kind) = name.split_once(':').unwrap();
-        return takes_key(binary, directory, key, kind);
-    }
-    let Some(command) = heading.strip_prefix("command") else { return false };
-    // The parser stops at `--help`, so the command does not run.
-    let parse = |words: &[&str]| {
-        run(command_for(binary, command.split_whitespace()).args(words).arg("--help"))
-    };
-    if let Some(variable) = name.strip_prefix('$') {
-        let help = parse(&[]);
-        return match command {
-            _ if help.code != 0 => false,
-            // The help of a hidden command lists its variables.
-            _ if unwrap_variables(&help.stdout)
-                .replace('=', "]")
-                .contains(&format!("[env: {variable}]")) =>
-            {
-                true
-            }
-            " serve" => {
-                serve(binary, directory, "", Some(variable)).stderr
-                    != serve(binary, directory, "", None).stderr
-            }
-            _ => found.has(super::scenario::CLIENT_VARIABLES, name),
-        };
-    }
-    match name.split_once('=') {
-        None => parse(&[name]).code == 0,
-        Some((flag, "")) => {
-            let with_value = parse(&[flag, "1"]);
-            let is_known = with_value.code == 0 || with_value.stderr.contains("invalid value");
-            is_known && parse(&[flag]).code != 0
-        }
-        Some((place, value)) => match place.parse::<usize>() {
-            Ok(place) => parse(&[vec!["1"; place - 1], vec![value]].concat()).code == 0,
-            Err(_) => parse(&[name]).code == 0,
-        },
-    }
-}
-
 fn takes_key(binary: &str, directory: &Directory, key: &str, kind: &str) -> bool {
     let (_, value) = SAMPLES.iter().find(|(known, _)| *known == kind).unwrap();
-    let refusal = serve(binary, directory, &format!("{key} = {value}"), None).stderr;
+    let refusal = serve(binary, directory, &format!("{key} = {value}")).stderr;
     refusal.contains(&format!("unknown field `{NO_KEY}`"))
 }
 
-/// Runs `serve` with a config file that it refuses, and perhaps with a variable that is not text.
-fn serve(binary: &str, directory: &Directory, line: &str, variable: Option<&str>) -> Output {
+/// Runs `serve` with a config file that it refuses.
+fn serve(binary: &str, directory: &Directory, line: &str) -> Output {
     let config = directory.write("config.toml", &format!("{line}\n{NO_KEY} = 1\n"));
-    let variables = variable.map(|name| (name, OsStr::from_bytes(b"\xff")));
-    run(command_for(binary, ["serve", "--config", &config]).envs(variables))
+    run(&mut command_for(binary, ["serve", "--config", &config]))
 }

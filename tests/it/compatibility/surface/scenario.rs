@@ -1,7 +1,6 @@
 //! Exercises standalone nodes and small clusters, and collects the routes, JSON fields and metrics
 //! that appear. Most steps are in `steps.txt`.
 
-use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
@@ -11,9 +10,6 @@ use serde_json::Value;
 use tollkeeper_testkit::{Directory, Fleet, StartingDaemon, command_for, eventually, http, run};
 
 use super::Surface;
-
-/// The heading of the variables that commands read although `--help` does not say so.
-pub(super) const CLIENT_VARIABLES: &str = "variables of all clients";
 
 const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 
@@ -32,12 +28,14 @@ const ENUMERATED: &str =
 /// Labels whose values are not defined by the binary.
 const FREE_LABELS: &str = "api attribute build le limit node origin peer rule version";
 
+/// Documented paths that the response to an unknown path may omit.
+const UNLISTED_PATHS: [&str; 2] = ["/healthz", "/healthcheck"];
+
 const TOP_STEPS: [&str; 2] =
     [r#"admin POST /v1/top {"span":"hour","limit":"","filter":""}"#, "top | --last hour"];
 
-/// Runs all steps. Returns what they showed, and the steps that were refused. `known` has paths to
-/// try in addition to the paths that the binary lists.
-pub(super) fn observe(binary: &str, known: &Surface) -> (Surface, String) {
+/// Runs all steps. Returns what they showed, and the steps that were refused.
+pub(super) fn observe(binary: &str) -> (Surface, String) {
     let directory = Directory::new("surface-scenario");
     directory.write("token", TOKEN);
     directory.write("policy.toml", &file("policy.toml"));
@@ -54,10 +52,9 @@ pub(super) fn observe(binary: &str, known: &Surface) -> (Surface, String) {
     directory.write("foreign.csv", "api_key,customer,note\nk10,a10,new\n,a11,no key\n");
     directory.write("grants.csv", "limit,account,id,amount\nsold.credits,s2,g8,10\n");
     directory.write("access.csv", &file("access.csv"));
-    let format = write_newest_policy(binary, &directory);
+    directory.write("newest.toml", &(file("policy.toml") + &file("more.toml")));
     let mut user = User {
         binary,
-        format,
         directory: directory.0.clone(),
         place: "",
         ports: Vec::new(),
@@ -66,55 +63,17 @@ pub(super) fn observe(binary: &str, known: &Surface) -> (Surface, String) {
         refusals: String::new(),
     };
     user.steps(&section("offline"));
-    if format > 4 {
-        user.steps(&section("offline 5"));
-    }
-    if format > 5 {
-        user.steps(&section("offline 6"));
-    }
-    if format > 6 {
-        user.steps(&section("offline 7"));
-    }
     user.probe_settings();
-    user.use_node(known);
+    user.use_node();
     user.use_cluster_of_one();
     user.change_members();
-    if format > 4 {
-        user.lose_nodes();
-    }
-    if format > 7 {
-        user.lose_preferred_node();
-    }
+    user.lose_nodes();
+    user.lose_preferred_node();
     (user.found, user.refusals)
-}
-
-/// Writes `newest.toml`, with all parts that the binary accepts. Returns the binary's data
-/// format.
-fn write_newest_policy(binary: &str, directory: &Directory) -> u8 {
-    let mut policy = file("policy.toml");
-    let mut format = 3;
-    for next in [4, 5, 6, 7] {
-        let longer = policy.clone() + &file(&format!("format-{next}.toml"));
-        let check = ["policy", "check", &directory.write("newest.toml", &longer)];
-        if run(&mut command_for(binary, check)).code != 0 {
-            break;
-        }
-        policy = longer;
-        format = next;
-    }
-    // Format 8 added no policy language, but came with the policy history.
-    if run(&mut command_for(binary, ["policy", "history", "--help"])).code == 0 {
-        policy += &file("format-8.toml");
-        format = 8;
-    }
-    directory.write("newest.toml", &policy);
-    format
 }
 
 struct User<'a> {
     binary: &'a str,
-    /// The binary's newest data format.
-    format: u8,
     directory: PathBuf,
     /// What headings say about the server.
     place: &'static str,
@@ -128,14 +87,11 @@ struct User<'a> {
 impl User<'_> {
     /// Values and variables that only a start shows.
     fn probe_settings(&mut self) {
-        for interval in ["500ms", "60s", "5m", "5min", "1h", "1hour"] {
+        for interval in ["500ms", "60s", "5min", "1h", "1hour"] {
             let serve =
                 format!("serve --listen 127.0.0.1:0 --data brief --snapshot-interval {interval}");
-            let Ok(node) = StartingDaemon::spawn(self.command(&serve).env("TOLLKEEPER_LOG", "off"))
-                .try_wait_ready()
-            else {
-                continue;
-            };
+            let node = StartingDaemon::spawn(self.command(&serve).env("TOLLKEEPER_LOG", "off"))
+                .wait_ready();
             self.found.add("starts with", format!("--snapshot-interval={interval}"));
             node.terminate();
             if !node.wait().1.contains("INFO") {
@@ -144,22 +100,16 @@ impl User<'_> {
         }
     }
 
-    fn use_node(&mut self, known: &Surface) {
-        let mut serve = "serve --policy live.toml --data data --admin-token-file token --workers 1 \
-                         --listen 127.0.0.1:0 --http 127.0.0.1:0 --resp 127.0.0.1:0 --rls 127.0.0.1:0"
-            .to_owned();
-        if ["cert ca", "cert node localhost"]
-            .iter()
-            .all(|value| run(&mut self.command(value)).code == 0)
-        {
-            serve += " --tls node";
+    fn use_node(&mut self) {
+        for words in ["cert ca", "cert node localhost"] {
+            run(&mut self.command(words)).assert_success();
         }
-        if self.format > 4 {
-            serve += " --http-trusted 127.0.0.1";
-        }
+        let serve = "serve --policy live.toml --data data --admin-token-file token --workers 1 \
+                     --listen 127.0.0.1:0 --http 127.0.0.1:0 --resp 127.0.0.1:0 --rls 127.0.0.1:0 \
+                     --tls node --http-trusted 127.0.0.1";
         std::fs::copy(self.directory.join("newest.toml"), self.directory.join("live.toml"))
             .unwrap();
-        let node = StartingDaemon::spawn(&mut self.command(&serve)).wait_ready();
+        let node = StartingDaemon::spawn(&mut self.command(serve)).wait_ready();
         self.ports = vec![
             ("binary", node.address),
             ("admin", node.admin),
@@ -172,32 +122,23 @@ impl User<'_> {
         self.steps(&section("changes"));
         for port in ["admin", "http"] {
             self.steps(&section("checks").replace("$port", port));
-            self.probe_routes(port, known);
+            self.probe_routes(port);
         }
         self.steps(&section("node"));
-        if self.format > 4 {
-            self.steps(&section("plans"));
-            self.steps(&section("node 5"));
-            self.use_node_for_tests(node.address_for("resp"));
-        }
-        if self.format > 5 {
-            self.use_credits();
-            let now = tollkeeper::policy::format_time(tollkeeper::clock::wall_now());
-            self.steps(&section("ids").replace("$now", &now).repeat(2));
-        }
-        if self.format > 6 {
-            self.steps(&section("credits 7"));
-            self.steps(&section("node 7"));
-            self.await_unapplied_limits();
-            self.await_latencies(&["/alone"]);
-            let flags = "--http 127.0.0.1:0 --http-trusted 127.0.0.1 --http-headers unused=x-no";
-            self.use_other_node(flags, "no data");
-            self.use_other_node("--data restored-credits", "restored");
-        }
-        if self.format > 7 {
-            self.use_node_of_format_8();
-        }
-        self.probe_token_variable();
+        self.steps(&section("plans"));
+        self.steps(&section("node with plans"));
+        self.use_node_for_tests(node.address_for("resp"));
+        self.use_credits();
+        let now = tollkeeper::policy::format_time(tollkeeper::clock::wall_now());
+        self.steps(&section("ids").replace("$now", &now).repeat(2));
+        self.steps(&section("refunds"));
+        self.steps(&section("node with credits"));
+        self.await_unapplied_limits();
+        self.await_latencies(&["/alone"]);
+        let flags = "--http 127.0.0.1:0 --http-trusted 127.0.0.1 --http-headers unused=x-no";
+        self.use_other_node(flags, "no data");
+        self.use_other_node("--data restored-credits", "restored");
+        self.use_history();
         self.inspect_snapshots();
 
         self.await_top(&["/history/0", "/denied/0", "/nearest/0"]);
@@ -209,15 +150,13 @@ impl User<'_> {
         });
         self.steps("status |");
         self.read_metrics();
-        if self.format > 5 {
-            self.steps(&section("no credits"));
-        }
+        self.steps(&section("no credits"));
         self.steps(&section("principals"));
     }
 
     /// The limit `own` has no counter per account, so a search by account cannot cover its denial.
-    fn use_node_of_format_8(&mut self) {
-        self.steps(&section("node 8"));
+    fn use_history(&mut self) {
+        self.steps(&section("reports"));
         self.await_latencies(&["/busiest/0"]);
         self.steps("check | paid /own token=t1 account=p1 --cost 101");
         let search =
@@ -249,7 +188,7 @@ impl User<'_> {
         self.watch_a_check();
     }
 
-    /// Records the line of one check, if the binary has the command `tail`.
+    /// Records the line of one check in `tail`.
     fn watch_a_check(&mut self) {
         let mut tail = self.command("tail --api idle --json");
         let mut tail = tail.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -297,20 +236,8 @@ impl User<'_> {
 
     /// Waits for these parts of `top`, which a node collects once a second.
     fn await_top(&mut self, parts: &[&str]) {
-        if !self.found.has("route admin /v1/top", "POST") {
-            return;
-        }
         for step in TOP_STEPS {
             self.await_answer(step, |top| has_parts(top, parts));
-        }
-    }
-
-    fn probe_token_variable(&mut self) {
-        let remove = "identity remove | shop api_key=k2";
-        let mut without = self.command(&remove.replace('|', ""));
-        let without = run(without.env_remove("TOLLKEEPER_ADMIN_TOKEN_FILE"));
-        if without.code != 0 && self.step(remove).is_ok() {
-            self.found.add(CLIENT_VARIABLES, "$TOLLKEEPER_ADMIN_TOKEN_FILE");
         }
     }
 
@@ -354,9 +281,7 @@ impl User<'_> {
         self.steps(&section("changes"));
         self.steps(&section("cluster"));
         self.await_top(&["/history/0", "/nodes/0/checks", "/nodes/0/disk"]);
-        if self.format > 3 {
-            self.answer_from_memory();
-        }
+        self.answer_from_memory();
         fleet.stop(0);
         std::os::unix::fs::symlink(fleet.data_directory(0), self.directory.join("stopped"))
             .unwrap();
@@ -370,17 +295,11 @@ impl User<'_> {
             self.await_answer(step, |answer| answer["from_memory"] == true);
         }
         self.steps(&section("memory"));
-        if self.format > 4 {
-            self.steps(&section("plans"));
-            self.await_top(&["/denied/0"]);
-        }
-        if self.format > 5 {
-            self.use_credits();
-        }
-        if self.format > 6 {
-            self.steps(&section("credits 7"));
-            self.await_latencies(&["/answers/commit_p50_ns", "/nodes/0/keys", "/nodes/0/profile"]);
-        }
+        self.steps(&section("plans"));
+        self.await_top(&["/denied/0"]);
+        self.use_credits();
+        self.steps(&section("refunds"));
+        self.await_latencies(&["/answers/commit_p50_ns", "/nodes/0/keys", "/nodes/0/profile"]);
         self.await_top(&["/history/0", "/nodes/0/checks", "/nodes/0/disk", "/memory/percent"]);
         self.read_metrics();
     }
@@ -495,18 +414,14 @@ impl User<'_> {
     fn plan(&self, name: &str, count: usize) -> Fleet {
         let mut fleet = Fleet::plan(name, &file("policy.toml"), count);
         fleet.binaries.fill(self.binary.to_owned());
-        let ignored = ["TOLLKEEPER_ADVERTISE", "TOLLKEEPER_ADVERTISE_CLIENTS"];
-        fleet.environment.fill(ignored.map(|name| (name.into(), "127.0.0.1:1".into())).into());
         fleet.flags = vec!["--admin-token-file".into(), fleet.directory.write("token", TOKEN)];
         fleet
     }
 
     /// A node that rejects the value does not start, which fails the scenario.
     fn set_redis_reply(&mut self, fleet: &mut Fleet, value: &str) {
-        if self.format > 6 {
-            fleet.flags.extend(["--redis-reply", value].map(str::to_owned));
-            self.found.add("starts with", format!("--redis-reply={value}"));
-        }
+        fleet.flags.extend(["--redis-reply", value].map(str::to_owned));
+        self.found.add("starts with", format!("--redis-reply={value}"));
     }
 
     fn switch_to(&mut self, fleet: &Fleet, node: usize) {
@@ -523,7 +438,7 @@ impl User<'_> {
     /// A command that finds the server and the token by its variables.
     fn command(&self, line: &str) -> Command {
         let mut command = command_for(self.binary, line.split(' ').filter(|word| !word.is_empty()));
-        command.current_dir(&self.directory).env("TOLLKEEPER_ADMIN_TOKEN_FILE", "token");
+        command.current_dir(&self.directory).env("TOLLKEEPER_TOKEN_FILE", "token");
         for (variable, port) in [("TOLLKEEPER_SERVER", "binary"), ("TOLLKEEPER_ADMIN", "admin")] {
             command.envs(self.port(port).map(|address| (variable, address.to_string())));
         }
@@ -631,14 +546,13 @@ impl User<'_> {
     }
 
     /// Tries each method on each path. No request has a body, so none changes anything.
-    fn probe_routes(&mut self, port: &str, known: &Surface) {
+    fn probe_routes(&mut self, port: &str) {
         let address = self.port(port).unwrap();
         let (_, message) = http::get(address, "/no/such/path").error();
         let listed = message.split_once("there are ").map_or("", |(_, paths)| paths).split(", ");
         let prefix = format!("route {port} ");
-        let known = known.0.keys().filter_map(|heading| heading.strip_prefix(&prefix));
         let with_api = |path: &str| path.replace("{api}", "shop").replace("API", "shop");
-        for path in listed.chain(known).map(with_api).collect::<BTreeSet<_>>() {
+        for path in listed.chain(UNLISTED_PATHS).map(with_api) {
             for method in ["GET", "HEAD", "POST", "PUT", "DELETE"] {
                 if !matches!(
                     http::send_request(address, method, &path, &[], "").unwrap().status,

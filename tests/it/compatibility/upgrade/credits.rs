@@ -1,4 +1,4 @@
-//! A customer who buys and uses prepaid credits during a rolling upgrade. Requires data format 6.
+//! A customer who buys and uses prepaid credits during a rolling upgrade.
 
 use serde_json::Value;
 use tollkeeper_testkit::{Daemon, Fleet, Output, eventually};
@@ -13,22 +13,17 @@ const INCLUDED: u64 = 10;
 const GRANT: u64 = 100;
 const ESTIMATE: u64 = 50;
 const COST: u64 = 30;
-/// The part of each grant that is revoked, from data format 7 on.
+/// The part of each grant that is revoked.
 const REFUNDED: u64 = 5;
 
 /// Has a reservation open whenever a node changes its build.
+#[derive(Default)]
 pub(super) struct Customer {
-    /// The data format of the release.
-    format: u8,
     steps: u64,
     reservation: Option<String>,
 }
 
 impl Customer {
-    pub(super) fn new(format: u8) -> Self {
-        Self { format, steps: 0, reservation: None }
-    }
-
     /// Settles the last step's reservation at this node, buys credits, and reserves again. Then all nodes
     /// must have the balance that the customer expects.
     pub(super) fn take_step(&mut self, fleet: &Fleet, node: usize) {
@@ -42,22 +37,16 @@ impl Customer {
             fleet.node(node),
             &format!("credits grant sold.credits account=a {GRANT} --id {}", self.steps),
         );
-        let mut granted = GRANT;
-        if self.format > 6 {
-            let options = format!("--id {} --refunded {REFUNDED}", self.steps);
-            operate(fleet.node(node), &format!("credits revoke sold.credits {options}"));
-            granted -= REFUNDED;
-        }
+        let options = format!("--id {} --refunded {REFUNDED}", self.steps);
+        operate(fleet.node(node), &format!("credits revoke sold.credits {options}"));
         self.reservation = Some(self.reserve(fleet, node));
 
         let settled = (self.steps - 1) * COST;
-        let balance = INCLUDED + self.steps * granted - settled - ESTIMATE;
+        let balance = INCLUDED + self.steps * (GRANT - REFUNDED) - settled - ESTIMATE;
         for node in 0..3 {
             let statement = operate(fleet.node(node), "credits show sold.credits account=a");
             assert_eq!(statement["balance"], balance, "{statement}");
-            if self.format > 6 {
-                assert_eq!(billed(fleet.node(node)), settled, "a hold is not billed");
-            }
+            assert_eq!(billed(fleet.node(node)), settled, "a hold is not billed");
         }
     }
 

@@ -23,7 +23,7 @@ use tollkeeper_testkit::{Fleet, NodeAddresses, error_code, http, relaxed_options
 use crate::cluster::chaos::Random;
 use crate::compatibility::redis_upgrade::send_commands;
 
-/// The APIs of the load. They need data format 4.
+/// Every kind of limit, decided through the log and from quota shares.
 const POLICY: &str = r#"
 [api.kinds.limit]
 bucket   = { on = "/bucket", per = ["user"], bucket = "20/s burst 40" }
@@ -34,10 +34,11 @@ block    = { on = "/block", per = ["user"], sliding = "10/2s", block = "1s" }
 always   = { on = "/always", per = ["user"], sliding = "5/min", charge = "always" }
 fixed    = { on = ["/fixed", "/all"], per = ["user"], fixed = "20/s, 50/3s" }
 first    = { on = "/first", per = ["user"], fixed = "30/2s", align = "first" }
-calendar = { on = ["/calendar", "/all"], per = ["user"], calendar = "100000/day, 1000000/year" }
+calendar = { on = ["/calendar", "/all"], per = ["user"], keep = "400day", calendar = "100000/day, 1000000/year" }
 level    = { on = ["/level", "/all"], per = ["user"], level = "1000000" }
 cap      = { on = "/all", cap = 8 }
 jobs     = { on = ["/jobs", "/all"], per = ["user"], concurrent = 20, lease = "1s" }
+queue    = { on = "/queue", concurrent = 1, lease = "100ms", delay = "200ms" }
 
 [api.fast]
 answer = "memory"
@@ -45,10 +46,10 @@ answer = "memory"
 bucket   = { on = "/bucket", per = ["user"], bucket = "32/s burst 160" }
 sliding  = { on = "/sliding", per = ["user"], sliding = "160/5s" }
 fixed    = { on = "/fixed", per = ["user"], fixed = "160/5s" }
-calendar = { on = "/calendar", per = ["user"], calendar = "1000000/day" }
+calendar = { on = "/calendar", per = ["user"], keep = "400day", calendar = "1000000/day" }
 "#;
 
-/// What needs data format 5. The chain's first link is soon used up, and its second one now and then.
+/// A chain and a lockout. The chain's first link is soon used up, and its second one now and then.
 const PLANS: &str = r#"
 [api.plans]
 log_attrs = ["user"]
@@ -59,7 +60,7 @@ pool  = { calendar = "1000000000/year", keep = "400day" }
 login = { on = "/login", per = ["user"], sliding = "3/2s", block = "1s", clear = { status = "2*" } }
 "#;
 
-/// What needs data format 6: a second chain for the same requests, and balances.
+/// A second chain for the same requests, and balances.
 const SPLIT: &str = r#"
 part = { on = "/plan", per = ["user"], calendar = "40/day", keep = "35day", split = true, otherwise = "more" }
 more = { per = ["user"], calendar = "1000000/day", keep = "35day" }
@@ -71,26 +72,21 @@ wallet = { on = "/wallet", per = ["user"], prepaid = true, keep = "35day", unset
 tab    = { on = "/tab", per = ["user"], prepaid = true, keep = "35day", charge = "debt" }
 "#;
 
-/// What needs data format 7: a split chain that reports charge, and a quota from an attribute.
+/// A split chain that reports charge, and a quota from an attribute.
 const REPORTED: &str = r#"
 metered  = { on = "/metered", per = ["user"], calendar = "10/day", keep = "35day", split = true, charge = { status = "2*" }, otherwise = "postpaid" }
 postpaid = { per = ["user"], prepaid = true, keep = "35day" }
 seats    = { on = "/metered", per = ["user"], fixed = "5/s", scale = { by = "seats", default = 1, max = 9 } }
 "#;
 
-/// The APIs of the load, with all that a data format has. From format 5 on, calendars keep totals.
-pub(super) fn policy(format: u8) -> String {
-    match format {
-        ..=3 => String::new(),
-        4 => POLICY.to_owned(),
-        5 => POLICY.replace(", calendar =", ", keep = '400day', calendar =") + PLANS,
-        6 => policy(5) + SPLIT + super::credits::POLICY,
-        _ => policy(5) + SPLIT + REPORTED + super::credits::POLICY,
-    }
+/// Returns the APIs of the load.
+pub(super) fn policy() -> String {
+    [POLICY, PLANS, SPLIT, REPORTED, super::credits::POLICY].concat()
 }
 
-const PATHS: [&str; 10] = [
-    "bucket", "delay", "debt", "sliding", "always", "block", "fixed", "first", "calendar", "level",
+const PATHS: [&str; 11] = [
+    "queue", "bucket", "delay", "debt", "sliding", "always", "block", "fixed", "first", "calendar",
+    "level",
 ];
 const FAST_PATHS: [&str; 4] = ["bucket", "sliding", "fixed", "calendar"];
 const REFUNDED_PATHS: [&str; 5] = ["fixed", "bucket", "sliding", "first", "calendar"];
@@ -125,11 +121,8 @@ enum Work {
     Reservations,
     Memory,
     Scripts,
-    /// This needs data format 5.
     Plans,
-    /// This needs data format 6. From format 7 on, its reservations are holds.
     Credits,
-    /// This needs data format 7.
     Postpaid,
 }
 
@@ -137,15 +130,6 @@ impl Work {
     /// An iteration with credits has many more commands than the other kinds.
     fn iterations_to_await(self) -> u64 {
         if matches!(self, Self::Credits | Self::Postpaid) { BALANCES.len() as u64 } else { 10 }
-    }
-
-    fn is_known_to(self, format: u8) -> bool {
-        match self {
-            Self::Plans => format > 4,
-            Self::Credits => format > 5,
-            Self::Postpaid => format > 6,
-            _ => true,
-        }
     }
 }
 
@@ -195,7 +179,7 @@ pub(super) struct Load {
 }
 
 impl Load {
-    pub(super) fn start(fleet: &Fleet, redis: &RedisPorts, format: u8) -> Self {
+    pub(super) fn start(fleet: &Fleet, redis: &RedisPorts) -> Self {
         let runtime = Runtime::new().unwrap();
         let start = |place: usize| {
             let work = CLIENTS[place];
@@ -207,8 +191,7 @@ impl Load {
                 .unwrap()
                 .ignore_leader();
             let prepare = |api| runtime.block_on(cluster.prepare(api, None)).unwrap();
-            let [kinds, fast] = ["kinds", "fast"].map(prepare);
-            let plans = (format > 4).then(|| prepare("plans"));
+            let [kinds, fast, plans] = ["kinds", "fast", "plans"].map(prepare);
             let (redis, late) = (redis.clone(), VecDeque::new());
             let nodes = fleet.node_addresses.clone();
             let mut client =
@@ -223,8 +206,7 @@ impl Load {
             });
             Running { work, completed, task }
         };
-        let is_known = |place: &usize| CLIENTS[*place].is_known_to(format);
-        let clients = (0..CLIENTS.len()).filter(is_known).map(start).collect();
+        let clients = (0..CLIENTS.len()).map(start).collect();
         Self { clients, _runtime: runtime }
     }
 
@@ -245,7 +227,7 @@ struct Client {
     cluster: Cluster,
     kinds: Handle,
     fast: Handle,
-    plans: Option<Handle>,
+    plans: Handle,
     nodes: Vec<NodeAddresses>,
     redis: RedisPorts,
     iteration: usize,
@@ -280,7 +262,10 @@ impl Client {
     async fn check(&self) -> bool {
         let args = self.request(&PATHS, 1 + self.iteration as u64 % 5).can_wait();
         let answer = self.cluster.check(&self.kinds, &args).await.unwrap();
-        if self.iteration.is_multiple_of(31) {
+        if PATHS[self.iteration % PATHS.len()] == "queue" {
+            // This check waits until the lease of the first one ends.
+            self.cluster.check(&self.kinds, &args).await.unwrap();
+        } else if self.iteration.is_multiple_of(31) {
             self.cluster.set(&self.kinds, &args, None, 2).await.unwrap();
         }
         answer.is_allowed() && !answer.failed_open
@@ -345,7 +330,7 @@ impl Client {
 
     /// A chain pays for a check and for a reservation, and now and then a good login ends a lockout.
     async fn use_plans(&self) -> bool {
-        let plans = self.plans.as_ref().unwrap();
+        let plans = &self.plans;
         let login = self.request(&["login"], 1);
         self.cluster.check(plans, &login).await.unwrap();
         if self.iteration.is_multiple_of(11) {
@@ -366,7 +351,7 @@ impl Client {
     /// reservations. Overruns and the `tab` balance create debt. Each customer lasts for three
     /// iterations per balance.
     async fn use_credits(&self) -> bool {
-        let plans = self.plans.as_ref().unwrap();
+        let plans = &self.plans;
         let mut random = Random(self.iteration as u64);
         let balance = BALANCES[self.iteration % BALANCES.len()];
         let user = format!("buyer-{}", self.iteration / (3 * BALANCES.len()));
@@ -393,7 +378,7 @@ impl Client {
     /// A grant is revoked in part while a call holds units, and a report then charges the same chain. The
     /// client also sends checks that are denied, but charged as debt.
     async fn use_postpaid(&self) -> bool {
-        let plans = self.plans.as_ref().unwrap();
+        let plans = &self.plans;
         let iteration = self.iteration as u64;
         let user = format!("reporter-{}", iteration / 4);
         let args = CheckArgs::new().value("method", "GET").value("path", "/metered");

@@ -1,4 +1,4 @@
-//! Operator changes to paid plans during an upgrade. Requires data format 5.
+//! Operator changes to paid plans during an upgrade.
 
 use serde_json::Value;
 use tollkeeper_testkit::Fleet;

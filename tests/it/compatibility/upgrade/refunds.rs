@@ -1,14 +1,11 @@
-//! Tests that a release and this build apply refunds and corrections identically. Beside release
-//! 0.5.0, this build follows the old rules until the last node is upgraded.
+//! Tests that the last release and this build apply refunds and corrections identically.
 
 use serde_json::{Value, json};
-use tollkeeper_testkit::{
-    Daemon, Fleet, avoid_midnight, binary, command_for, eventually, http, run,
-};
+use tollkeeper_testkit::{Daemon, Fleet, avoid_midnight, eventually, http};
 
+use super::assert_same_replay;
 use super::credits::{operate, send_until_ok};
-use crate::compatibility::feature_gates::{LATEST_FORMAT, await_format};
-use crate::compatibility::releases::binary_of_format;
+use crate::compatibility::releases::last_release_binary;
 
 const POLICY: &str = r#"schema = 1
 [api.sold]
@@ -23,59 +20,16 @@ overage = { per = ["account"], calendar = "1000/month", keep = "400day", when_un
 pub(crate) const RACE_FLAGS: [&str; 4] =
     ["--keep-log", "--http=127.0.0.1:0", "--election-timeout=2s", "--answer-within=500ms"];
 
-/// The first node runs the release until the end, and leads.
-#[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn refunds_beside_format_7_give_equal_hashes_and_its_log_replays_to_the_same_state() {
-    let Some(old) = binary_of_format(7) else { return };
-    avoid_midnight();
-    let mut fleet = Fleet::plan("upgrade-refunds", POLICY, 4).with_flags(&RACE_FLAGS);
-    fleet.binaries[..3].fill(old.clone());
-    fleet.init(3);
-    refund_past_the_last_link(fleet.node(1), "old");
-    let dropped = overtake_correction(&fleet, "sold", "old");
-    // The release takes the correction off an overage that the refund has emptied.
-    eventually(|| expect_units(&fleet, &dropped, [80, 0, -10]));
-
-    // A killed node writes no snapshot, so this build replays the release's log.
-    for node in [1, 2] {
-        fleet.kill(node);
-        binary().clone_into(&mut fleet.binaries[node]);
-        fleet.restart(&[node]);
-        fleet.await_ready();
-    }
-    fleet.assert_tables_are_equal();
-
-    let corrected = overtake_correction(&fleet, "sold", "mixed");
-    eventually(|| expect_units(&fleet, &corrected, [50, 0, 0]));
-    fleet.make_leader(1);
-    refund_past_the_last_link(fleet.node(1), "mixed");
-    replace_third_node(&mut fleet);
-    refund_past_the_last_link(fleet.node(3), "replaced");
-    fleet.assert_tables_are_equal();
-    await_format(&fleet, 7);
-
-    fleet.kill(0);
-    assert_same_replay(&old, &fleet.data_directory(0));
-    binary().clone_into(&mut fleet.binaries[0]);
-    fleet.restart(&[0]);
-    await_format(&fleet, LATEST_FORMAT);
-    refund_past_the_last_link(fleet.node(0), "new");
-    fleet.assert_tables_are_equal();
-    eventually(|| expect_units(&fleet, &dropped, [80, 0, -10]));
-}
-
 /// Each build leads while a node of the other build corrects a call.
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
-fn refunds_beside_format_8_give_equal_hashes_and_its_log_replays_to_the_same_state() {
-    let Some(old) = binary_of_format(8) else { return };
+#[ignore = "needs the binary of the last release; .ci/run runs it"]
+fn refunds_in_a_mixed_cluster_give_equal_hashes_and_its_log_replays_to_the_same_state() {
+    let Some(old) = last_release_binary() else { return };
     avoid_midnight();
     for (old_node, name) in [(0, "old-leader"), (1, "old-follower")] {
-        let mut fleet = Fleet::plan("upgrade-refunds-8", POLICY, 3).with_flags(&RACE_FLAGS);
+        let mut fleet = Fleet::plan("upgrade-refunds", POLICY, 3).with_flags(&RACE_FLAGS);
         fleet.binaries[old_node].clone_from(&old);
         fleet.init(3);
-        await_format(&fleet, 8);
         let corrected = overtake_correction(&fleet, "sold", name);
         eventually(|| expect_units(&fleet, &corrected, [50, 0, 0]));
         refund_past_the_last_link(fleet.node(1), name);
@@ -85,7 +39,7 @@ fn refunds_beside_format_8_give_equal_hashes_and_its_log_replays_to_the_same_sta
     }
 }
 
-/// Sends refunds that the rules of format 8 record, and those of format 7 do not.
+/// Sends refunds of earlier links of the chain, which a cluster records beside the totals.
 fn refund_past_the_last_link(node: &Daemon, account: &str) {
     let key = format!("account={account}");
     operate(node, &format!("credits grant sold.credits {key} 20 --id {account}"));
@@ -143,28 +97,4 @@ fn units(fleet: &Fleet, api: &str, account: &str) -> [i64; 3] {
 fn expect_units(fleet: &Fleet, account: &str, expected: [i64; 3]) -> Result<(), [i64; 3]> {
     let found = units(fleet, "sold", account);
     if found == expected { Ok(()) } else { Err(found) }
-}
-
-fn replace_third_node(fleet: &mut Fleet) {
-    fleet.kill(2);
-    let starting = fleet.start(3);
-    eventually(|| {
-        let output = fleet.leader_command(&["cluster", "replace", "3", &fleet.member_arg(3)]);
-        if output.code == 0 { Ok(()) } else { Err(output) }
-    });
-    fleet.nodes[3] = Some(starting.wait_ready());
-}
-
-fn assert_same_replay(old: &str, data: &str) {
-    let [by_old, by_new] = [old, binary()].map(|binary| {
-        let inspect = ["log", "inspect", "--commands", "--data", data];
-        run(&mut command_for(binary, inspect)).assert_success().json()
-    });
-    assert_eq!(by_old.len(), by_new.len());
-    for (old, new) in by_old.iter().zip(&by_new) {
-        for field in ["index", "outcome", "hashes", "state_hash"] {
-            assert_eq!(old[field], new[field], "{old}\n{new}");
-        }
-    }
-    assert!(by_new.last().is_some_and(|summary| !summary["state_hash"].is_null()), "{by_new:?}");
 }

@@ -1,4 +1,4 @@
-//! Compares this build's handling of sessions with that of release 0.5.0.
+//! Compares this build's handling of sessions with that of the last release.
 //!
 //! The state hash does not cover sessions, so equal hashes in a mixed cluster would not show a
 //! difference. These tests send both builds the same checks, and compare the responses.
@@ -14,7 +14,7 @@ use tollkeeper_protocol::{
 use tollkeeper_testkit::{Directory, Fleet, StartingDaemon, binary, command_for};
 
 use crate::cluster::chaos::Random;
-use crate::compatibility::releases::binary_of_format;
+use crate::compatibility::releases::last_release_binary;
 
 /// No result depends on the time, as long as the test ends within the lease.
 const POLICY: &str = "schema = 1
@@ -171,22 +171,11 @@ fn assert_same(found: &[Seen], expected: &[Seen]) {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_cluster_deduplicates_within_a_batch_as_format_7_does() {
-    compare_clusters(7);
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
-fn a_cluster_deduplicates_within_a_batch_as_format_8_does() {
-    compare_clusters(8);
-}
-
-fn compare_clusters(format: u8) {
-    let Some(old) = binary_of_format(format) else { return };
+#[ignore = "needs the binary of the last release; .ci/run runs it"]
+fn a_cluster_deduplicates_within_a_batch_as_the_last_release_does() {
+    let Some(old) = last_release_binary() else { return };
     let [found, expected] = [binary(), &old].map(|binary| {
-        let name = format!("upgrade-sessions-{format}");
-        let mut fleet = Fleet::plan(&name, POLICY, 1).with_long_election_timeout();
+        let mut fleet = Fleet::plan("upgrade-sessions", POLICY, 1).with_long_election_timeout();
         fleet.binaries.fill(binary.to_owned());
         fleet.init(1);
         let mut sender = Sender::new();
@@ -197,22 +186,12 @@ fn compare_clusters(format: u8) {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_standalone_node_deduplicates_across_snapshots_as_format_7_does() {
-    compare_standalone_nodes(7);
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
-fn a_standalone_node_deduplicates_across_snapshots_as_format_8_does() {
-    compare_standalone_nodes(8);
-}
-
-fn compare_standalone_nodes(format: u8) {
-    let Some(old) = binary_of_format(format) else { return };
+#[ignore = "needs the binary of the last release; .ci/run runs it"]
+fn a_standalone_node_deduplicates_across_snapshots_as_the_last_release_does() {
+    let Some(old) = last_release_binary() else { return };
     let (old, new) = (old.as_str(), binary());
     let [found, expected] = [[old, new, new, old], [old; 4]].map(|binaries| {
-        let directory = Directory::new(&format!("upgrade-sessions-standalone-{format}"));
+        let directory = Directory::new("upgrade-sessions-standalone");
         let policy = directory.write("policy.toml", POLICY);
         let mut sender = Sender::new();
         for binary in binaries {

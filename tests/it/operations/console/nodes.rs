@@ -1,9 +1,9 @@
 //! Tests how the console and `top` show each node's decision paths, version and capacity.
 
 use serde_json::{Value, json};
-use tollkeeper_testkit::{Daemon, Directory, Fleet, eventually, http};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, command_for, eventually, http, run};
 
-use crate::compatibility::releases::binary_of_format;
+use crate::compatibility::releases::last_release_binary;
 
 const POLICY: &str = "schema = 1
 [api.shop]
@@ -85,21 +85,12 @@ fn a_node_shows_the_decision_paths_of_the_others_and_invents_nothing_for_a_dead_
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn nodes_of_format_7_and_of_this_build_show_each_others_details() {
-    assert_details_are_shown(7, "0.5.0");
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
-fn nodes_of_format_8_and_of_this_build_show_each_others_details() {
-    assert_details_are_shown(8, "0.6.0");
-}
-
-fn assert_details_are_shown(format: u8, version: &str) {
-    let Some(old) = binary_of_format(format) else { return };
-    let name = format!("console-format-{format}");
-    let mut fleet = Fleet::plan(&name, POLICY, 3).with_long_election_timeout();
+#[ignore = "needs the binary of the last release; .ci/run runs it"]
+fn nodes_of_the_last_release_and_of_this_build_show_each_others_details() {
+    let Some(old) = last_release_binary() else { return };
+    let mut fleet = Fleet::plan("console-mixed", POLICY, 3).with_long_election_timeout();
+    let printed = run(&mut command_for(&old, ["--version"])).assert_success().stdout;
+    let version = printed.split_whitespace().nth(1).unwrap();
     fleet.binaries[1..].fill(old);
     let fleet = fleet.started(3);
 
@@ -113,29 +104,4 @@ fn assert_details_are_shown(format: u8, version: &str) {
             (versions == [2, 1]).then_some(()).ok_or(text)
         });
     }
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn a_node_of_an_older_release_shows_what_it_tells() {
-    let Some(older) = binary_of_format(6) else { return };
-    let mut fleet = Fleet::plan("console-older", POLICY, 3).with_long_election_timeout();
-    let current = fleet.binaries[0].clone();
-    fleet.binaries.fill(older);
-    let mut fleet = fleet.started(3);
-    fleet.stop(0);
-    fleet.binaries[0] = current;
-    fleet.restart(&[0]);
-
-    await_path(fleet.node(0), "/many", fleet.node(0), "log");
-    eventually(|| {
-        let text = fleet.admin_command(0, &["top"]).assert_success().stdout;
-        let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
-        (words.matches(" older – 1 ").count() == 2 && words.contains(VERSION))
-            .then_some(())
-            .ok_or(text)
-    });
-    shows(fleet.node(0), "overview", "excluding nodes 2, 3");
-    shows(fleet.node(0), "cluster", "This node runs an older release");
-    fleet.admin_command(1, &["top"]).assert_success();
 }

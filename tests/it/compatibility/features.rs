@@ -1,17 +1,11 @@
-//! Tests feature gating in mixed-version clusters.
-//!
-//! A cluster must refuse a feature while any member runs a release that lacks it. After the
-//! upgrade, the cluster must accept the feature even while a node is down.
+//! Tests that a cluster accepts every kind of policy and operator change while one node is down,
+//! and while a node of the last release leads.
 
-use tollkeeper::disk::Format;
-use tollkeeper_testkit::{Fleet, Output, binary, command, command_for, eventually, run};
+use tollkeeper_testkit::{Fleet, Output, binary};
 
-use crate::compatibility::releases::binary_of_format;
+use crate::compatibility::releases::last_release_binary;
 
-/// The latest data format of this build.
-pub(crate) const LATEST_FORMAT: u8 = Format::LATEST.number() as u8;
-
-/// What every release knows. A feature's lines are added to its API.
+/// A feature's lines are added to this policy's API.
 const POLICY: &str = r#"schema = 1
 [api.shop]
 tiers = ["free", "pro"]
@@ -37,8 +31,8 @@ enum Use {
 
 use Use::{Command, Import, Policy};
 
-/// What the release of format 3 knows.
-const OF_FORMAT_3: &[Use] = &[
+/// The features of the last release. Each policy after the grant must keep its balance.
+const FEATURES: &[Use] = &[
     Policy("limit.more = { fixed = '9/day', charge = 'debt' }"),
     Policy("limit.more = { calendar = '9/day', notify = ['80%'] }"),
     Command("override set shop.plan account=acme 2000/month"),
@@ -47,10 +41,6 @@ const OF_FORMAT_3: &[Use] = &[
     Command("identity put key=k1 account=acme"),
     Command("principal add anonymous --rights all --certificate"),
     Command("cluster snapshot"),
-];
-
-/// What is new in the release of format 4.
-const OF_FORMAT_4: &[Use] = &[
     Policy("[api.edge]\nenvoy.keys = 'plain'\nlimit.all = { fixed = '9/day' }"),
     Policy("limit.more = { bucket = '9999/s', answer = 'memory' }"),
     Policy("limit.more = { bucket = '9/s', delay = '1s' }"),
@@ -65,11 +55,8 @@ const OF_FORMAT_4: &[Use] = &[
     Command("principal add lua --rights check,inline,scripts --certificate"),
     Import("identity import", "key,account\nk2,acme\n"),
     Import("override import", "limit,key,quota\nshop.plan,account=bulk,7/month\n"),
-];
-
-/// What is new in the release of format 5.
-const OF_FORMAT_5: &[Use] = &[
     Policy("limit.more = { per = ['account'], calendar = '9/month', keep = '400day' }"),
+    Policy("limit.more = { per = ['account'], calendar = '9/month', keep = '99day' }"),
     Policy("limit.more = { fixed = '9/day', when_unavailable = 'local' }"),
     Policy("limit.more = { per = ['ip'], fixed = '9/day', clear = { status = '2*' } }"),
     Policy(
@@ -94,10 +81,6 @@ const OF_FORMAT_5: &[Use] = &[
     Import("override import", "limit,key,quota\nshop.address,ip=10.1.0.0/16,7/day\n"),
     Import("override import", "limit,key,quota,layer\nshop.plan,account=top,7/month,1\n"),
     Command("cluster forgive shop.plan"),
-];
-
-/// What is new in the release of format 6. Each policy after the grant must keep its balance.
-const OF_FORMAT_6: &[Use] = &[
     Policy("limit.more = { per = [], calendar = '9/day', keep = '9day', final_after = '1h' }"),
     Policy(
         "meter.price = { input = 1, output = 6 }\nlimit.more = { meter = 'price', fixed = '9/day' }",
@@ -110,10 +93,6 @@ const OF_FORMAT_6: &[Use] = &[
     Command("credits grant shop.credits account=acme 5000 --id order-1"),
     Command("credits revoke shop.credits --id order-1"),
     Command("principal add payments --rights credits --certificate"),
-];
-
-/// What is new in the release of format 7.
-const OF_FORMAT_7: &[Use] = &[
     Policy("limit.credits = { per = ['account'], prepaid = true, charge = { status = '2*' } }"),
     Policy("limit.credits = { per = ['account'], prepaid = true, charge = 'reported' }"),
     Policy(
@@ -146,13 +125,6 @@ const OF_FORMAT_7: &[Use] = &[
          limit.more = { fixed = '9/day', scale = { by = 'seats', default = 1, max = 9 } }",
     ),
     Command("credits revoke shop.credits --id order-2 --refunded 5"),
-];
-
-/// Format 8 changes how entries are applied. No policy or command in this table needs it.
-const OF_FORMAT_8: &[Use] = &[];
-
-/// What is new in the release of format 9.
-const OF_FORMAT_9: &[Use] = &[
     Policy(
         "limit.credits = { per = ['account'], prepaid = true }\n\
          limit.more = { concurrent = 9, lease = '1min', delay = '1s' }",
@@ -160,19 +132,6 @@ const OF_FORMAT_9: &[Use] = &[
     Import("override import", "limit,key,quota\nshop.*,*,allow\n"),
     Command("override set shop.* * allow --for 1h"),
 ];
-
-/// The features by the data format of the release that has brought them.
-const FEATURES: [(u8, &[Use]); 7] = [
-    (3, OF_FORMAT_3),
-    (4, OF_FORMAT_4),
-    (5, OF_FORMAT_5),
-    (6, OF_FORMAT_6),
-    (7, OF_FORMAT_7),
-    (8, OF_FORMAT_8),
-    (9, OF_FORMAT_9),
-];
-
-const _: () = assert!(FEATURES[FEATURES.len() - 1].0 == LATEST_FORMAT, "list the new features");
 
 impl Use {
     /// Uses the feature at a node.
@@ -185,47 +144,17 @@ impl Use {
         let arguments: Vec<&str> = words.split(' ').chain(file.as_deref()).collect();
         fleet.admin_command(node, &arguments)
     }
-
-    /// Returns whether this row only prepares or follows another row, and needs nothing new on its
-    /// own.
-    fn is_step(self) -> bool {
-        matches!(
-            self,
-            Policy("")
-                | Command(
-                    "identity put account=acme client=web"
-                        | "override set shop.plan account=acme block"
-                )
-        )
-    }
 }
 
 fn write_policy(fleet: &Fleet, lines: &str) -> String {
     fleet.directory.write("feature.toml", &format!("{POLICY}{lines}\n"))
 }
 
-/// Three nodes, of which the third runs this binary. A fourth can be added.
+/// Starts three nodes, of which the third runs the binary `third`.
 fn start_beside(name: &str, third: &str) -> Fleet {
-    let mut fleet = Fleet::plan(name, POLICY, 4);
-    // 0.1.0 would refuse the flag of `Fleet::with_long_election_timeout`, but ignores its variable.
-    fleet.environment.fill(vec![("TOLLKEEPER_ELECTION_TIMEOUT".to_owned(), "1s".to_owned())]);
+    let mut fleet = Fleet::plan(name, POLICY, 3).with_long_election_timeout();
     third.clone_into(&mut fleet.binaries[2]);
-    fleet.init(3);
-    fleet
-}
-
-/// Waits until the log has begun the rules of a format. Then a snapshot has that format.
-pub(crate) fn await_format(fleet: &Fleet, format: u8) {
-    for node in [0, 1] {
-        fleet.wait_for("a snapshot has the format", |fleet| {
-            let path = fleet.directory.0.join("backup").display().to_string();
-            let _ = std::fs::remove_file(&path);
-            fleet.admin_command(node, &["backup", &path]);
-            let inspected = run(&mut command(["snapshot", "inspect", &path, "--json"]));
-            let found = (inspected.code == 0).then(|| inspected.json()[0]["data_format"].take())?;
-            (found.as_u64().unwrap_or(3) == u64::from(format)).then_some(())
-        });
-    }
+    fleet.started(3)
 }
 
 /// Stops all nodes, and starts the first two from snapshots. They have never met the third then.
@@ -240,21 +169,11 @@ fn restart_without_third(fleet: &mut Fleet) {
     fleet.await_ready();
 }
 
-/// Checks that the first two nodes take the features up to a format, and refuse the later ones.
-fn assert_takes_up_to(fleet: &Fleet, format: u8) {
-    let mut node = 0;
-    for (needed, uses) in FEATURES {
-        for &feature in uses {
-            if needed <= format {
-                use_feature(fleet, node, feature);
-                fleet.await_caught_up(1 - node, node);
-            } else if !feature.is_step() {
-                let refused = feature.at(fleet, node);
-                assert_eq!(refused.code, 2, "{feature:?}: {refused:?}");
-                assert!(refused.stderr.contains("version"), "{feature:?}: {refused:?}");
-            }
-            node = 1 - node;
-        }
+/// Uses all features, at the first two nodes alternately.
+fn use_all_features(fleet: &Fleet) {
+    for (&feature, node) in FEATURES.iter().zip([0, 1].into_iter().cycle()) {
+        use_feature(fleet, node, feature);
+        fleet.await_caught_up(1 - node, node);
     }
 }
 
@@ -290,130 +209,19 @@ fn assert_third_follows(fleet: &mut Fleet) {
 #[ignore = "slow; .ci/run runs it"]
 fn one_node_down_blocks_no_feature() {
     let mut fleet = start_beside("features-down", binary());
-    await_format(&fleet, LATEST_FORMAT);
     restart_without_third(&mut fleet);
-    assert_takes_up_to(&fleet, LATEST_FORMAT);
+    use_all_features(&fleet);
     fleet.leader_command(&["cluster", "clock", "--repair"]).assert_success();
     assert_third_follows(&mut fleet);
 }
 
+/// The release leads, so it must read each change as this build has written it.
 #[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn beside_format_3_a_cluster_accepts_exactly_what_that_release_knows() {
-    takes_exactly_what_is_known(3);
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn beside_format_4_a_cluster_accepts_exactly_what_that_release_knows() {
-    takes_exactly_what_is_known(4);
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn beside_format_5_a_cluster_refuses_plans_and_says_what_to_do() {
-    let Some(old) = binary_of_format(5) else { return };
-    let fleet = start_beside("features-5", &old);
-    assert_table_is_true(&fleet, &old, 5);
-    use_feature(&fleet, 0, Command("principal add anonymous --rights all --certificate"));
-
-    for leader in [0, 2] {
-        fleet.make_leader(leader);
-        assert_requires_upgrade(&fleet, OF_FORMAT_6);
-    }
-}
-
-fn assert_requires_upgrade(fleet: &Fleet, features: &[Use]) {
-    for feature in features {
-        // An election may be the first reason for a refusal.
-        eventually(|| {
-            let refused = feature.at(fleet, 0);
-            assert_eq!(refused.code, 2, "{feature:?}: {refused:?}");
-            let is_clear =
-                refused.stderr.contains("older version") && refused.stderr.contains("upgrade");
-            if is_clear { Ok(()) } else { Err((feature, refused)) }
-        });
-    }
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/long runs it"]
-fn beside_format_7_a_cluster_accepts_exactly_what_that_release_knows() {
-    leads_with_exactly_what_is_known(7);
-}
-
-#[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
-fn beside_format_8_a_cluster_accepts_exactly_what_that_release_knows() {
-    leads_with_exactly_what_is_known(8);
-}
-
-/// The release leads, so it must read each change as this build has written it. Features of later formats
-/// must wait for the upgrade of its node, and then the release cannot join.
-fn leads_with_exactly_what_is_known(format: u8) {
-    let Some(old) = binary_of_format(format) else { return };
-    let mut fleet = start_beside(&format!("features-{format}"), &old);
-    assert_table_is_true(&fleet, &old, format);
-    await_format(&fleet, format);
+#[ignore = "needs the binary of the last release; .ci/run runs it"]
+fn a_leader_of_the_last_release_accepts_every_feature_from_this_build() {
+    let Some(old) = last_release_binary() else { return };
+    let fleet = start_beside("features-mixed", &old);
     fleet.make_leader(2);
-    assert_takes_up_to(&fleet, format);
+    use_all_features(&fleet);
     fleet.assert_tables_are_equal();
-
-    let later = FEATURES.iter().filter(|(needed, _)| *needed > format);
-    let later: Vec<Use> = later.flat_map(|(_, uses)| uses.iter().copied()).collect();
-    fleet.make_leader(0);
-    assert_requires_upgrade(&fleet, &later);
-    upgrade_third(&mut fleet);
-    for feature in later {
-        use_feature(&fleet, 0, feature);
-    }
-    assert_cannot_join(&mut fleet, old);
-}
-
-/// The older node is up, then down, then upgraded and down. At last another older node is to be added.
-fn takes_exactly_what_is_known(format: u8) {
-    let Some(old) = binary_of_format(format) else { return };
-    let mut fleet = start_beside(&format!("features-{format}"), &old);
-    assert_table_is_true(&fleet, &old, format);
-    await_format(&fleet, format);
-    restart_without_third(&mut fleet);
-    assert_takes_up_to(&fleet, format);
-    assert_third_follows(&mut fleet);
-    for leader in [2, 0] {
-        fleet.make_leader(leader);
-        assert_takes_up_to(&fleet, format);
-    }
-
-    upgrade_third(&mut fleet);
-    fleet.kill(2);
-    fleet.await_ready();
-    assert_takes_up_to(&fleet, LATEST_FORMAT);
-    assert_cannot_join(&mut fleet, old);
-}
-
-fn upgrade_third(fleet: &mut Fleet) {
-    fleet.stop(2);
-    binary().clone_into(&mut fleet.binaries[2]);
-    fleet.restart(&[2]);
-    await_format(fleet, LATEST_FORMAT);
-}
-
-fn assert_cannot_join(fleet: &mut Fleet, old: String) {
-    fleet.binaries[3] = old;
-    let _waiting = fleet.start(3);
-    let refused = fleet.leader_command(&["cluster", "add", &fleet.member_arg(3)]);
-    assert!(refused.stderr.contains("node 4 runs an older version"), "{refused:?}");
-    assert_eq!(fleet.status(0).unwrap()["nodes"].as_array().unwrap().len(), 3);
-}
-
-/// Queries the release itself to learn which of the policies it supports.
-fn assert_table_is_true(fleet: &Fleet, old: &str, format: u8) {
-    for (needed, uses) in FEATURES {
-        for feature in uses.iter().filter(|feature| !feature.is_step()) {
-            let Policy(lines) = feature else { continue };
-            let checked =
-                run(&mut command_for(old, ["policy", "check", &write_policy(fleet, lines)]));
-            assert_eq!(checked.code == 0, needed <= format, "{lines}: {checked:?}");
-        }
-    }
 }
