@@ -4,5 +4,6 @@
 mod features;
 pub(crate) mod redis_upgrade;
 pub(crate) mod releases;
+mod replay;
 mod surface;
 mod upgrade;
