@@ -1,5 +1,5 @@
-//! Checks rules about the source tree that the compiler does not enforce, using simple text
-//! searches:
+//! Checks rules about the source tree that the compiler does not enforce, by searching its text and
+//! tokens:
 //!
 //! - Crates and directories import only what their layer allows, and imports have no cycles.
 //! - Clock reads and `unsafe` appear only in designated places, and pure crates do no I/O.
@@ -15,6 +15,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fs, path::Path};
+
+use proc_macro2::Delimiter::Brace;
+use proc_macro2::{Group, Punct, Spacing, TokenStream, TokenTree};
 
 /// Our crates from the bottom to the top. A crate may depend only on crates of lower layers. So the
 /// binary, which is `.`, includes neither the simulation nor the test kit.
@@ -74,6 +77,9 @@ const IMPORT_RULES: &[(&str, &str)] = &[
          usage wait",
     ),
 ];
+
+/// The directory whose subdirectories must not import each other.
+const FRONTENDS: &str = "crates/frontends/src";
 
 /// The source of everything but tests and benches.
 const SOURCE: &str = "src crates protocol/src";
@@ -294,7 +300,11 @@ fn findings(files: &Files) -> Vec<String> {
                 find(line, "this behaves differently under test; take the value as a parameter");
             }
         }
-        for (line, name) in names(path, text) {
+        let has_rules = row(IMPORT_RULES, path).or(row(PURE, path)).is_some();
+        if !has_rules && !lies_in(path, FRONTENDS) {
+            continue;
+        }
+        for (line, name) in names(path, lex(path, text)) {
             let found = [forbidden_import(path, &name, files), impure_import(path, &name)];
             found.iter().flatten().for_each(|what| find(line, what));
         }
@@ -303,7 +313,6 @@ fn findings(files: &Files) -> Vec<String> {
 }
 
 fn forbidden_import(path: &str, name: &str, files: &Files) -> Option<String> {
-    const FRONTENDS: &str = "crates/frontends/src";
     let crate_path = name.strip_prefix("crate::")?;
 
     // Outside a frontend's directory, only the crate root may use the frontend's module.
@@ -373,34 +382,47 @@ fn product_modules(files: &Files) -> Modules {
         let directory = directory.trim_end_matches('/').replace("::", "/");
         let paths = [".rs", "/mod.rs", "/lib.rs"].map(|end| format!("{directory}{end}"));
         let path = paths.into_iter().find(|path| files.contains_key(path)).unwrap();
-        let is_test = |line: &str| {
-            line.trim().starts_with("#[cfg(") && line.contains("test") && !line.contains("not(test")
-        };
-        let text = keep_items(&files[&path], is_test, false);
-        let children =
-            code(&text).filter_map(|(_, line)| line.strip_suffix(';')?.split_once("mod "));
-        next.extend(children.map(|(_, child)| format!("{module}::{child}")));
-        let is_use = |line: &str| {
-            line.starts_with("use ") || line.starts_with("pub") && line.contains(" use ")
-        };
-        let uses = names(&path, &keep_items(&text, is_use, true));
-        modules.insert(module, Module { names: names(&path, &text), uses, path });
+        let tokens: Vec<TokenTree> = without_tests(lex(&path, &files[&path])).into_iter().collect();
+        let mut uses = TokenStream::new();
+        for item in tokens.split(|token| is_punct(token, ';')) {
+            if let [.., keyword, TokenTree::Ident(child)] = item
+                && is_ident(keyword, "mod")
+            {
+                next.push(format!("{module}::{child}"));
+            }
+            uses.extend(item.iter().skip_while(|token| !is_ident(token, "use")).cloned());
+            uses.extend([TokenTree::from(Punct::new(';', Spacing::Alone))]);
+        }
+        let (names, uses) = (names(&path, tokens.into_iter().collect()), names(&path, uses));
+        modules.insert(module, Module { path, names, uses });
     }
     modules
 }
 
-/// Keeps only the items whose first line `is_first` accepts, or only the rest. All other lines
-/// become empty.
-fn keep_items(text: &str, is_first: impl Fn(&str) -> bool, keeps_matching: bool) -> String {
-    let mut indent = None;
-    let lines = text.lines().map(|line| {
-        let own = line.len() - line.trim_start().len();
-        indent = indent.or(is_first(line).then_some(own));
-        let is_kept = indent.is_some() == keeps_matching;
-        indent.take_if(|indent| *indent == own && line.ends_with([';', '}', ',']));
-        if is_kept { line } else { "" }
-    });
-    lines.collect::<Vec<_>>().join("\n")
+/// Removes the items, fields and statements that are compiled only for tests.
+fn without_tests(tokens: TokenStream) -> TokenStream {
+    let (mut tokens, mut kept) = (tokens.into_iter().peekable(), Vec::<TokenTree>::new());
+    while let Some(token) = tokens.next() {
+        let TokenTree::Group(group) = &token else {
+            kept.push(token);
+            continue;
+        };
+        let is_attribute = kept.last().is_some_and(|last| is_punct(last, '#'));
+        let text = if is_attribute { group.to_string().replace(' ', "") } else { String::new() };
+        if !text.starts_with("[cfg(") || !text.contains("test") || text.contains("not(test") {
+            kept.push(Group::new(group.delimiter(), without_tests(group.stream())).into());
+            continue;
+        }
+        while let Some(skipped) = tokens.next() {
+            // A comma within a line separates generic parameters.
+            let ends_line = tokens.peek().is_none_or(|next| line_of(next) > line_of(&skipped));
+            let is_block = matches!(&skipped, TokenTree::Group(it) if it.delimiter() == Brace);
+            if is_block || is_punct(&skipped, ';') || is_punct(&skipped, ',') && ends_line {
+                break;
+            }
+        }
+    }
+    kept.into_iter().collect()
 }
 
 /// The module that defines what a path names. It follows the imports of the modules on the way.
@@ -607,48 +629,82 @@ fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
     (1..).zip(lines).filter(|(_, line)| !line.starts_with("//"))
 }
 
+fn lex(path: &str, text: &str) -> TokenStream {
+    text.parse().unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+fn is_ident(token: &TokenTree, word: &str) -> bool {
+    matches!(token, TokenTree::Ident(ident) if ident == word)
+}
+
+fn is_punct(token: &TokenTree, symbol: char) -> bool {
+    matches!(token, TokenTree::Punct(punct) if punct.as_char() == symbol)
+}
+
+fn line_of(token: &TokenTree) -> usize {
+    token.span().start().line
+}
+
 /// The full paths that a file uses, each beginning with `crate` or another crate. Groups are
 /// expanded: `a::{b, c}` gives `a::b` and `a::c`.
-fn names(path: &str, text: &str) -> Vec<(usize, String)> {
+fn names(path: &str, tokens: TokenStream) -> Vec<(usize, String)> {
     let root = path.strip_prefix("crates/").map(|_| package_of(path).replace('-', "_"));
     let file = path.split_once("src/").map_or(path, |(_, file)| file);
     let file = root.iter().map(String::as_str).chain([file]).collect::<Vec<_>>().join("/");
     let file = file.trim_end_matches(".rs").trim_end_matches("/mod").trim_end_matches("/lib");
-    let mut module: Vec<&str> = file.split('/').collect();
-    let (mut names, mut groups, mut name) = (Vec::new(), Vec::<String>::new(), String::new());
-    for (line, text) in code(text) {
-        // Who may see an item is not an import.
-        let text = match text.trim_start().strip_prefix("pub(in ") {
-            Some(rest) => rest.split_once(')').map_or(rest, |(_, rest)| rest),
-            None => text,
-        };
-        // Inside a module in the file, `super` first leads to the file's own module.
-        if text == "}" {
-            module.truncate(file.split('/').count());
-        } else if !text.starts_with(' ') && text.contains("mod ") && text.ends_with('{') {
-            module.push("tests");
-        }
-        for c in text.chars().chain([' ']) {
-            if is_word(c) || c == ':' || (c == '*' && name.ends_with(':')) {
-                name.push(c);
+    let module: Vec<&str> = file.split('/').collect();
+    let mut names = Vec::new();
+    visit_paths(tokens, "", &module, &mut |line, name, module| {
+        names.push((line, absolute(name, root.as_deref(), module)));
+    });
+    names
+}
+
+/// Calls `visit` with the line, the text and the enclosing module of each path, also in macro
+/// calls. `prefix` is what precedes the group `tokens` in a `use`.
+fn visit_paths(
+    tokens: TokenStream,
+    prefix: &str,
+    module: &[&str],
+    visit: &mut impl FnMut(usize, &str, &[&str]),
+) {
+    let tokens: Vec<TokenTree> = tokens.into_iter().collect();
+    let follows = |index: usize, back: usize, word: &str| {
+        index.checked_sub(back).is_some_and(|index| is_ident(&tokens[index], word))
+    };
+    let is_colon = |token: &TokenTree| is_punct(token, ':');
+    let mut path = prefix.to_owned();
+    for (index, token) in tokens.iter().enumerate() {
+        match token {
+            TokenTree::Ident(word) => path += &word.to_string(),
+            TokenTree::Punct(glob) if glob.as_char() == '*' && !path.is_empty() => path += "*",
+            TokenTree::Group(group) if follows(index, 2, "mod") => {
+                let name = tokens[index - 1].to_string();
+                visit_paths(group.stream(), "", &[module, &[&name]].concat(), visit);
                 continue;
             }
-            let whole = groups.last().cloned().unwrap_or_default() + &name;
-            let path = whole.trim_matches(':');
-            if c == '{' && name.ends_with("::") {
-                groups.push(whole);
-            } else if !name.is_empty() && (path.contains("::") || text.contains("use ")) {
-                names.push((line, absolute(path, root.as_deref(), &module)));
+            // Who may see an item is not an import.
+            TokenTree::Group(_) if follows(index, 1, "pub") => continue,
+            TokenTree::Group(group) => {
+                let is_import = group.delimiter() == Brace;
+                visit_paths(group.stream(), if is_import { &path } else { "" }, module, visit);
+                prefix.clone_into(&mut path);
+                continue;
             }
-            match c {
-                '}' => _ = groups.pop(),
-                ';' => groups.clear(),
-                _ => {}
-            }
-            name.clear();
+            // The path ends before a turbofish.
+            TokenTree::Punct(_) if !is_colon(token) && path != prefix => {}
+            _ => continue,
         }
+
+        if tokens.get(index + 1..index + 3).is_some_and(|next| next.iter().all(is_colon)) {
+            path += "::";
+            continue;
+        }
+        if path.contains("::") || follows(index, 1, "use") {
+            visit(line_of(token), path.trim_end_matches(':'), module);
+        }
+        prefix.clone_into(&mut path);
     }
-    names
 }
 
 /// Makes a path begin with `crate` if it names one of our modules. `root` is the file's crate, if that is
