@@ -9,10 +9,6 @@ use tokio::signal::unix::{SignalKind, signal};
 
 const QUEUED_EVENTS_MAX: usize = 16;
 
-/// The variable in which the npm package's launcher passes its pid. The launcher cannot forward
-/// SIGKILL, so the demo has to detect its death.
-const LAUNCHER_VARIABLE: &str = "TOLLKEEPER_LAUNCHER_PID";
-
 #[derive(Clone, Copy)]
 pub(super) enum InputEvent {
     KillLeader,
@@ -24,8 +20,6 @@ pub(super) enum InputEvent {
 /// The source of input events. Keeps the terminal in cbreak mode until dropped.
 pub(super) struct Keyboard {
     events: Receiver<InputEvent>,
-    /// The demo quits once this process is no longer its parent.
-    launcher_pid: Option<u32>,
     saved_settings: Option<Termios>,
 }
 
@@ -38,8 +32,7 @@ impl Keyboard {
             std::thread::spawn(move || forward_piped_keys(&sender));
         }
 
-        let launcher_pid = std::env::var(LAUNCHER_VARIABLE).ok().and_then(|pid| pid.parse().ok());
-        let mut keyboard = Self { events, launcher_pid, saved_settings: None };
+        let mut keyboard = Self { events, saved_settings: None };
         if is_in_foreground(&io::stdin()) {
             keyboard.enable_cbreak_mode()?;
         }
@@ -48,10 +41,6 @@ impl Keyboard {
 
     /// Waits up to `timeout` for a signal or a piped key, then polls the terminal.
     pub(super) fn next_event(&mut self, timeout: Duration) -> Option<InputEvent> {
-        if self.launcher_pid.is_some_and(|pid| pid != std::os::unix::process::parent_id()) {
-            return Some(InputEvent::Quit);
-        }
-
         // An error means that the terminal was closed, and has no more keys.
         self.events.recv_timeout(timeout).ok().or_else(|| self.poll_terminal().ok()?)
     }
