@@ -147,6 +147,16 @@ const WORDS: &[(&str, &str, &str, &str)] = &[
         "",
         "return a value, and let the caller wait",
     ),
+    (
+        "rules_version",
+        SOURCE,
+        // The code that runs during apply, and the gate that reads the active version.
+        "crates/engine/src/billing crates/engine/src/reservation crates/engine/src/state \
+         crates/engine/src/rules.rs crates/cluster/src/state_machine.rs crates/cluster/src/state_machine \
+         crates/cluster/src/version_gate.rs crates/node/src/host.rs crates/service/src/headroom.rs \
+         crates/service/src/operator/reuse.rs",
+        "old rules serve only to replay old entries, so propose and respond by the latest rules",
+    ),
 ];
 
 /// These would make tests run different code from the shipped binary.
@@ -203,6 +213,7 @@ const BREAKS: &[(&str, &str, &str)] = &[
     ("crates/engine/src/kinds/quota.rs", "use core::sync::atomic::X;", "`core::sync::atomic::X`"),
     ("crates/policy/src/runtime/limit/key.rs", "async fn f() {}", "`async`"),
     ("crates/service/src/lib.rs", "use std::time::Instant as I;", "`Instant`"),
+    ("crates/service/src/cluster.rs", "fn f() { state.rules_version(); }", "`rules_version`"),
     ("tests/admin.rs", "#![allow(dead_code, unsafe_code)]", "`unsafe_code`"),
     ("Cargo.toml", "[build-dependencies]\nnew-thing = \"1\"", "`new_thing` is not used"),
     (

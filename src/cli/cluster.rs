@@ -455,8 +455,10 @@ fn as_text(status: &ClusterStatus, admin: &str) -> String {
 
     let leader = json!(status.leader);
     let mut out = format!(
-        "node {node} is {state} · leader {leader} · term {term} · applied {applied} · policy {policy}\n"
+        "node {node} is {state} · leader {leader} · term {term} · applied {applied} · policy {policy}"
     );
+    out.extend(status.active_version.map(|version| format!(" · active version {version}")));
+    out.push('\n');
 
     out += &nodes_table(status);
     out += &priorities_text(status);

@@ -294,14 +294,10 @@ fn describe_erasure(erase_response: EraseResponse) -> (String, u8) {
         );
     }
 
-    match erase_response.balances {
-        Some(0) => {}
-        Some(balances) => {
-            let balances = pluralize(balances as u64, "balance");
-            text += &format!("\nremoved the name and the grants' reasons from {balances}");
-            text += "; units and grant ids stay";
-        }
-        None => text += "\nbalances keep the name: run this again once all nodes are upgraded",
+    if erase_response.balances > 0 {
+        let balances = pluralize(erase_response.balances as u64, "balance");
+        text += &format!("\nremoved the name and the grants' reasons from {balances}");
+        text += "; units and grant ids stay";
     }
 
     text += "\nidentities and overrides keep the name";

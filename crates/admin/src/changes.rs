@@ -19,17 +19,14 @@ use super::bodies::{
 /// Applies a change to an override, identity or account, and responds with the result and any
 /// warning.
 pub(super) async fn apply_row(port: &AdminPort, request: &HttpRequest, row: Row) -> HttpResult {
-    let AppliedRow { result, note, warning, replaced, unconfirmed } =
+    let AppliedRow { result, warning, replaced, unconfirmed } =
         port.service.submitter().apply_row(request.author(), row).await?;
     let confirmation = Confirmation { unconfirmed };
 
     Ok(match result {
         ChangeResult::IdentityPut { api, before } => {
             let before = before.map(account_report);
-            acknowledge(
-                PutResponse { api: Some(api), before, note: note.or(warning) },
-                confirmation,
-            )
+            acknowledge(PutResponse { api: Some(api), before, note: warning }, confirmation)
         }
         ChangeResult::IdentityRemoved { api, removed } => {
             let removed = removed.map(account_report);

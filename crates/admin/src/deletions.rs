@@ -36,13 +36,12 @@ fn list_deletions(service: &Service, query: DeletionsQuery) -> HttpResult {
     let timing =
         if query.delete_now { DeletionTiming::Immediate } else { DeletionTiming::AfterGracePeriod };
     let totals = service.state().totals();
-    let has_grace_period = totals.has_grace_periods();
     let now = to_epoch_secs(service.now().calendar());
     let mut planned = totals.planned_deletions(&keeps.collect(), timing, now);
     planned
         .cold_sort_by_key(|deletion| (deletion.api.clone(), deletion.limit.clone(), deletion.at));
     let deletions = planned.into_iter().map(deletion_row).collect();
-    Ok(respond_json(&DeletionList { deletions, has_grace_period }))
+    Ok(respond_json(&DeletionList { deletions, has_grace_period: true }))
 }
 
 fn deletion_row(deletion: PlannedDeletion) -> Deletion {

@@ -7,7 +7,7 @@ use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
 use tollkeeper_policy::{ChangeResult, format_time, version_text};
 use tollkeeper_service::observe::activity::{ClusterResult, OutcomeComparison};
-use tollkeeper_service::operator::{WatchStatus, printable_label, shorten_label};
+use tollkeeper_service::operator::{printable_label, shorten_label};
 use tollkeeper_service::{Author, PolicyMetadata, PolicySubmission, StoredPolicy, in_doubt_text};
 
 use super::AdminPort;
@@ -53,10 +53,8 @@ pub(super) async fn history(port: &AdminPort, _: HttpRequest) -> HttpResult {
         origin: shorten_label(&stored.origin).into_owned(),
         watch: stored.watch,
     };
-    // Check first, because a disabled history does not number its changes.
-    let disabled = port.service.policies().history_blocker();
     let policies = port.service.policies().history().entries().rev().map(entry).collect();
-    Ok(respond_json(&PolicyHistoryReport { policies, disabled }))
+    Ok(respond_json(&PolicyHistoryReport { policies, disabled: None }))
 }
 
 pub(super) async fn traffic(port: &AdminPort, _: HttpRequest) -> HttpResult {
@@ -68,7 +66,6 @@ pub(super) async fn traffic(port: &AdminPort, _: HttpRequest) -> HttpResult {
 /// Responds with the outcomes of requests before and after the last policy change. Only the API that
 /// `?api=` names is reported by limit.
 pub(super) async fn outcomes(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    require_watches(port)?;
     let api = request.parameter("api").unwrap_or_default();
     let api = str::from_utf8(&api).map_err(|_| invalid_request("`api` must be UTF-8"))?;
     let history = port.service.policies().history();
@@ -84,17 +81,9 @@ pub(super) async fn outcomes(port: &AdminPort, request: HttpRequest) -> HttpResu
     Ok(respond_json(&PolicyOutcomesReport { sequence, version, before, after, unresponsive }))
 }
 
-fn require_watches(port: &AdminPort) -> Result<(), HttpError> {
-    let is_supported = port.service.policies().supports_watches();
-    is_supported.then_some(()).ok_or_else(|| refusal_error(WatchStatus::UNSUPPORTED.to_owned()))
-}
-
 pub(super) async fn set_policy(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let ApplyPolicyRequest { origin, files, who, replaces, delete_now, watch } =
         deserialize(&request)?;
-    if watch.is_some() {
-        require_watches(port)?;
-    }
     let texts = files.into_iter().map(|file| (file.name, file.text)).collect();
     let author = author_text(&request.author(), who.as_deref().unwrap_or_default());
     let metadata = PolicyMetadata { author, replaces, delete_now, watch };

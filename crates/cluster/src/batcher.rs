@@ -15,6 +15,9 @@
 //! | follower | forwards local proposals to the leader, once it has caught up |
 //! | no known leader | leaves local proposals waiting |
 //!
+//! Proposals also wait until the node has applied an entry of the minimum apply version. A leader's
+//! first fence is such an entry.
+//!
 //! The leader makes every choice that replicas could not make deterministically, and writes the
 //! result into the entry: the timestamp, the apply version, which commands to refuse for lack of
 //! memory, and the effects of Redis commands. When only time has to advance, the leader proposes a
@@ -60,7 +63,7 @@ use tollkeeper_platform::clock::Timestamper;
 
 use crate::early::EarlyReplies;
 use crate::formats::entry::{Action, EntryData};
-use crate::formats::versions::{CLOCK_APPLY_VERSION, FIRST_APPLY_VERSION, UNITS_APPLY_VERSION};
+use crate::formats::versions::FIRST_APPLY_VERSION;
 use crate::host::{Clocks, Host};
 use crate::peer::Links;
 use crate::proposals::Proposals;
@@ -68,7 +71,7 @@ use crate::stats::NodeStats;
 use crate::storage::log_budget::LogCapacity;
 use crate::timing::tick::{Tick, after};
 use crate::types::{EncodedEntry, LeaderId, Membership, NodeId, TypeConfig, since_quorum_ack};
-use crate::version_gate::{VersionGate, active_version};
+use crate::version_gate::{VersionGate, active_version, is_min_version_active};
 
 use forwarding::{ForwardFrame, Proposal};
 use in_flight::EntryLoad;
@@ -104,7 +107,8 @@ enum Role {
     UnreadyLeader,
     /// This node is in contact with the leader.
     Follower { leader: NodeId, term: u64 },
-    /// This node knows no leader, or has lost contact with it.
+    /// This node knows no leader, has lost contact with it, or follows a leader that has not
+    /// activated the minimum apply version.
     NoLeader,
 }
 
@@ -267,7 +271,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         // can be told that nothing was charged.
         let mut has_more = false;
         let queued = self.leader_state.as_ref().map_or(0, |leader_state| leader_state.queue.len());
-        if log.has_capacity_for(0) {
+        if log.has_capacity_for(0) && is_min_version_active(&*self.host) {
             self.fill_queue();
             self.enqueue_buffered();
             has_more = self.evaluate(raw);
@@ -333,6 +337,10 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             let leader = leader.to_committed_leader_id();
             let is_ready = has_quorum && self.proposals.applied().leader() == Some(leader);
             return if is_ready { Role::Leader(leader) } else { Role::UnreadyLeader };
+        }
+
+        if !is_min_version_active(&*self.host) {
+            return Role::NoLeader;
         }
 
         let metrics = self.raft.metrics();
@@ -425,19 +433,9 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         }
 
         let now = self.proposals.applied().now.advanced_to(leader_state.stamper.now(raw));
-        let version_gate = VersionGate::new(&self.raft, &*self.links, &*self.host);
-        let are_all_upgraded = version_gate.require(UNITS_APPLY_VERSION).is_ok()
-            || self.host.state().store().serials().applied > 0;
-
         let clocks = Arc::clone(&self.clocks);
         let clock = move || now.after(Nanos::new(clocks.raw().saturating_sub(raw)));
-        leader_state.evaluation.advance(
-            &self.host,
-            &self.proposals,
-            clock,
-            are_all_upgraded,
-            &mut leader_state.queue,
-        )
+        leader_state.evaluation.advance(&self.host, &self.proposals, clock, &mut leader_state.queue)
     }
 
     fn is_reservation_due(&self, within: Duration) -> bool {
@@ -459,14 +457,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
         let applied = self.proposals.applied().now;
         let raw = self.clocks.raw();
-        let version_gate = VersionGate::new(&self.raft, &*self.links, &*self.host);
-        // Every version can apply a fence, but the other clock entries need `CLOCK_APPLY_VERSION`.
-        // A nonzero window offset proves that an entry of that version was applied, so all members
-        // support it.
         if let Some(entry) = clock::correct(&mut leader_state.stamper, applied, &self.stats, raw)
-            && (matches!(entry, Action::Fence)
-                || applied.window_offset.seconds > 0
-                || version_gate.require(CLOCK_APPLY_VERSION).is_ok())
+            && (matches!(entry, Action::Fence) || is_min_version_active(&*self.host))
         {
             leader_state.clock_entry = Some(entry);
         }
@@ -731,9 +723,9 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
 /// Returns the apply version that `action` needs. Marks batches that some member could not decode
 /// as `TOO_NEW`, so that all nodes skip them.
-fn required_apply_version<SM: RaftStateMachine<TypeConfig>>(
+fn required_apply_version(
     action: &mut Action,
-    version_gate: &VersionGate<'_, SM>,
+    version_gate: &VersionGate<'_>,
     host: &dyn Host,
 ) -> u8 {
     match action {
@@ -744,8 +736,9 @@ fn required_apply_version<SM: RaftStateMachine<TypeConfig>>(
             version_gate.require(needed).map_or(FIRST_APPLY_VERSION, |()| needed)
         }
         Action::Batches(batches) => version_gate.for_batches(batches),
-        Action::Fence | Action::Checksum => FIRST_APPLY_VERSION,
-        Action::WindowOffset(_) | Action::SetClock(_) => CLOCK_APPLY_VERSION,
+        Action::Fence | Action::Checksum | Action::WindowOffset(_) | Action::SetClock(_) => {
+            FIRST_APPLY_VERSION
+        }
     }
 }
 

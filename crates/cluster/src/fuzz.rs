@@ -10,6 +10,7 @@ use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
+use tollkeeper_policy::maxima::LANGUAGE_MAX;
 
 use crate::batcher::forwarded_batches;
 use crate::formats::change::Change;
@@ -116,6 +117,8 @@ fn change(bytes: &[u8]) {
     let apply_version = apply_version_for_change(bytes);
     let Ok(change) = Change::decode(bytes) else { return };
     let encoded = match &change {
+        // Only stored entries have an earlier language.
+        Change::Policy(policy) if policy.language < LANGUAGE_MAX => return,
         Change::Policy(policy) => policy.encode(),
         Change::Operator(operator) => Change::encode_operator(operator),
     };

@@ -19,7 +19,7 @@
 //! | `early` | early replies to Redis commands, before their effects are committed |
 //! | `node` | startup, background tasks and leadership transfer |
 //! | `membership` | adding, replacing and removing nodes |
-//! | [`legacy`] | compatibility with older releases |
+//! | [`legacy`] | the data of older releases |
 //!
 //! # The path of a request
 //!
@@ -110,14 +110,10 @@
 //! - **openraft rejects membership changes until a new leader has committed an entry.**
 //!   `membership` waits for that entry.
 //! - **openraft can send conflict hints, and name the leader that transferred to a candidate.** Our
-//!   frames carry neither, for compatibility with all releases. The leader searches for the end of
+//!   frames carry neither, for compatibility with the last release. The leader searches for the end of
 //!   a follower's log instead, and `wire` infers a transfer from the terms.
 //! - **openraft stops replicating to a follower that has lost its log.** `peer::incarnations`
 //!   notifies that node, which must be replaced.
-//!
-//! Releases up to 0.3.0 use an alpha version of openraft, and may be peers during an upgrade. Such
-//! a leader can relay its successor's commit, which the follower ignores. It can also send entries
-//! with a gap, in which case the follower disconnects and the leader starts over.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 // Fuzz builds compile the unit tests' helpers, but use only some of them.
@@ -203,7 +199,7 @@ pub use membership::{CAUGHT_UP_ENTRIES, CatchUpStatus, MembershipChanges, Member
 pub use node::{
     BootstrapError, ClockRepairError, ClusterClock, ClusterNode, Leadership, LocalSnapshotError,
     LocalSnapshots, NodeHealth, NodeParts, NodeStatus, NotReady, RaftStatus, StageTimes,
-    TooLargeToHash, TransferError, confirm_applied, query_hosts, release_shares, request_checksum,
+    TransferError, confirm_applied, query_hosts, release_shares, request_checksum,
 };
 pub use peer::Links;
 pub use placement::{PendingTransfer, PrioritySuspension};

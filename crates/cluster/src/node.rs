@@ -69,9 +69,8 @@ use tollkeeper_engine::time::{Now, UtcTime};
 
 use crate::batcher::{Inbox, has_quorum};
 use crate::early::EarlyReplies;
-use crate::formats::versions::WALL_TIME_STEPS_APPLY_VERSION;
+use crate::formats::versions::APPLY_VERSION_MIN;
 use crate::host::{Clocks, Host};
-use crate::legacy;
 use crate::peer::{Links, Peers};
 use crate::placement::StatusTiming;
 use crate::priority_list::PriorityList;
@@ -85,14 +84,14 @@ use crate::types::{
     ListedMember, LogId, Member, MemberFault, NodeId, NotLeader, TypeConfig, list_members,
     since_quorum_ack, stable_node_id,
 };
-use crate::version_gate::{OutdatedMember, VersionGate, active_version};
+use crate::version_gate::{OutdatedMember, VersionGate, active_version, is_min_version_active};
 
 use confirmation::PeerProgress;
 use messages::PeerLinks;
 use status::FULL_STATUS_REQUEST;
 
 pub use alarms::NodeHealth;
-pub use checksums::{TooLargeToHash, request_checksum};
+pub use checksums::request_checksum;
 pub use clock::{ClockRepairError, ClusterClock};
 pub use confirmation::confirm_applied;
 pub use leadership::{Leadership, TransferError};
@@ -138,6 +137,12 @@ pub enum NotReady {
     NoLink(NodeId),
     #[error("the node has yet to catch up with the leader")]
     CatchingUp,
+    /// The log has entries of an earlier release, and none of the minimum apply version yet.
+    #[error(
+        "the cluster is at apply version {active}, but this release needs {APPLY_VERSION_MIN}: \
+         node {blocker} is down or older than 0.7.0; start it with 0.7.0 or later, or remove it"
+    )]
+    OldVersion { active: u8, blocker: NodeId },
     /// The log is committing too slowly, or not at all.
     #[error("requests take too long to commit: check the disks")]
     SlowLog,
@@ -232,6 +237,9 @@ impl ClusterNode {
         if self.disk_usage().is_stuck {
             return Err(NotReady::LogFull);
         }
+        if let Some(blocker) = self.activation_blocker() {
+            return Err(NotReady::OldVersion { active: active_version(&*self.host), blocker });
+        }
         let Some(leader) = self.leader() else {
             return Err(NotReady::NoLeader);
         };
@@ -254,14 +262,29 @@ impl ClusterNode {
         Ok(())
     }
 
+    /// Returns an unreachable member, if this node has applied only entries below the minimum apply
+    /// version. A leader of the last release activates that version once all members are connected.
+    fn activation_blocker(&self) -> Option<NodeId> {
+        // A new cluster has no timestamp until its first fence.
+        if is_min_version_active(&*self.host) || self.proposals.applied().now.time.as_nanos() == 0 {
+            return None;
+        }
+        self.connectivity().into_iter().find_map(|(node, is_up)| (!is_up).then_some(node))
+    }
+
     /// Returns whether the local table is up to date: this node has heard from a leader with a
-    /// quorum within the election timeout, and has applied nearly all committed entries.
+    /// quorum within the election timeout, and has applied nearly all committed entries, including
+    /// one of the minimum apply version.
     pub fn is_in_contact(&self) -> bool {
         self.was_in_contact(self.timing.election)
     }
 
     /// Like [`ClusterNode::is_in_contact`], with `span` in place of the election timeout.
     fn was_in_contact(&self, span: Duration) -> bool {
+        if !is_min_version_active(&*self.host) {
+            return false;
+        }
+
         let applied = self.proposals.applied();
         if let Ok(leader) = self.raft.as_leader() {
             let acked = since_quorum_ack(&leader);
@@ -372,18 +395,13 @@ impl ClusterNode {
 
     /// Fails if some member may be unable to apply `change`.
     pub fn check_change_supported(&self, change: &[u8]) -> Result<(), OutdatedMember> {
-        self.require_apply_version(self.host.required_apply_version(change))
+        let needed = self.host.required_apply_version(change);
+        VersionGate::new(&self.raft, &*self.links, &*self.host).require(needed)
     }
 
-    /// Fails if some member may not support the apply version `apply_version`.
-    pub fn require_apply_version(&self, apply_version: u8) -> Result<(), OutdatedMember> {
-        VersionGate::new(&self.raft, &*self.links, &*self.host).require(apply_version)
-    }
-
-    /// Returns whether the log has established that all members can apply deferred charges from
-    /// local fallback.
-    pub fn supports_deferred_charges(&self) -> bool {
-        active_version(&*self.host) >= WALL_TIME_STEPS_APPLY_VERSION
+    /// Returns the apply version that is active as of this node's last applied entry.
+    pub fn active_version(&self) -> u8 {
+        active_version(&*self.host)
     }
 
     /// Returns the maximum wait for the outcome of a batch that a leader has accepted.
@@ -436,14 +454,6 @@ impl ClusterNode {
             || self.was_removed(self.proposals.node())
     }
 
-    /// Returns a member whose apply version matches `predicate`.
-    ///
-    /// A member's version is the one that it last advertised, or the log's active version if that
-    /// is higher. The version is `None` if this node has never seen the member.
-    pub fn find_member_by_version(&self, predicate: impl Fn(Option<u8>) -> bool) -> Option<NodeId> {
-        VersionGate::new(&self.raft, &*self.links, &*self.host).find_member_by_version(predicate)
-    }
-
     /// Requests the status of `node`. Returns `None` without a timely, valid response.
     pub(crate) async fn fetch_status(&self, node: NodeId) -> Option<NodeStatus> {
         let requested_at = self.clocks.raw();
@@ -460,7 +470,7 @@ impl ClusterNode {
             self.peers.record_empty(node);
         }
 
-        let mut status = NodeStatus::decode(answer, raw)?;
+        let status = NodeStatus::decode(answer, raw)?;
         self.peers.record_status(node, status.incarnation, status.durable_index);
         if let Some(requested) = requested {
             self.record_response(node, requested, &status);
@@ -473,11 +483,6 @@ impl ClusterNode {
         };
         self.stats.placement().record_status(node, timing);
         self.stats.placement().merge_suspension(status.suspension, raw);
-        if status.clock.is_none() && status.applied > 0 {
-            let now = self.proposals.applied().now_at(raw);
-            status.clock =
-                now.map(|now| legacy::status::clock_report(status.ahead_nanos, now, raw));
-        }
 
         // The response is stale if this process was paused during the request.
         let took = Duration::from_nanos(raw.saturating_sub(requested_at));

@@ -70,7 +70,7 @@ pub struct PendingTransfer {
 pub(crate) struct StatusTiming {
     pub(crate) requested_at: u64,
     pub(crate) received_at: u64,
-    /// The peer's raw clock when it responded. 0 for older releases.
+    /// The peer's raw clock when it responded.
     pub(crate) peer_raw: u64,
     pub(crate) incarnation: u64,
 }

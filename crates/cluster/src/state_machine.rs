@@ -544,11 +544,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             removed: self.removed.borrow().clone(),
         };
 
-        // The format records the active apply version, even if the contents would fit an older
-        // format.
+        // The format records the active apply version. After a restart from this snapshot, the
+        // entries that follow it must be applied by the same rules.
         let format = format_for(self.host.state().rules_version());
         let pending = Some(capture(&*self.host, || (point, ())).map(|pending| PendingSnapshot {
-            cluster: pending.cluster.with_min_format(format),
+            cluster: pending.cluster.with_format(format),
             ..pending
         }));
 

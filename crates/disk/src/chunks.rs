@@ -18,9 +18,10 @@ type Producer = Box<dyn Fn(Sink<'_>) -> io::Result<()> + Send + Sync>;
 /// repeatedly, and must be the same each time.
 pub struct LazyChunks {
     producer: Producer,
-    /// Computes the data format that the bytes require. This is slow, so it is deferred to the
-    /// snapshot writer. `None` unless the bytes end with operator records.
-    format: Option<Box<dyn Fn() -> Format + Send + Sync>>,
+    /// The snapshot's data format.
+    format: Format,
+    /// Whether the bytes end with operator records, and so get a format trailer.
+    has_records: bool,
 }
 
 impl Default for LazyChunks {
@@ -31,41 +32,44 @@ impl Default for LazyChunks {
 
 impl LazyChunks {
     pub fn new(producer: impl Fn(Sink<'_>) -> io::Result<()> + Send + Sync + 'static) -> Self {
-        Self { producer: Box::new(producer), format: None }
+        Self { producer: Box::new(producer), format: Format::LATEST, has_records: false }
     }
 
-    /// Marks the bytes as operator records, which require the format that `format` computes.
-    pub(super) fn with_format(self, format: impl Fn() -> Format + Send + Sync + 'static) -> Self {
-        Self { format: Some(Box::new(format)), ..self }
+    /// Marks the bytes as operator records.
+    pub(super) fn into_records(self) -> Self {
+        Self { has_records: true, ..self }
     }
 
-    /// Raises the required format to at least `min_format`. Does nothing unless the bytes end with
-    /// operator records.
+    /// Sets the format of the snapshot, which is the latest by default.
     #[must_use]
-    pub fn with_min_format(self, min_format: Format) -> Self {
-        let Self { producer, format: Some(format) } = self else { return self };
-        Self { producer, format: Some(Box::new(move || format().max(min_format))) }
+    pub fn with_format(self, format: Format) -> Self {
+        Self { format, ..self }
     }
 
-    /// Appends the [format trailer](Format::trailer) if the bytes end with operator records, and
-    /// returns the snapshot's format. `min_format` is what the other sections require.
-    pub(super) fn with_format_trailer(self, min_format: Format) -> (Self, Format) {
-        let Self { producer, format: Some(format) } = self else { return (self, min_format) };
-        let format = format().max(min_format);
-        (Self::new(move |sink| producer(sink).and_then(|()| sink(format.trailer()))), format)
+    pub(super) fn format(&self) -> Format {
+        self.format
+    }
+
+    /// Appends the [format trailer](Format::trailer) if the bytes end with operator records.
+    pub(super) fn with_format_trailer(self) -> Self {
+        let Self { producer, format, has_records: true } = self else { return self };
+        Self::new(move |sink| producer(sink).and_then(|()| sink(format.trailer())))
     }
 
     #[must_use]
     pub fn with_prefix(self, first: Vec<u8>) -> Self {
-        let Self { producer, format } = self;
-        Self { format, ..Self::new(move |sink| sink(&first).and_then(|()| producer(sink))) }
+        let producer = self.producer;
+        Self { producer: Box::new(move |sink| sink(&first).and_then(|()| producer(sink))), ..self }
     }
 
     /// Prepends bytes that are computed only when the sequence is read.
     #[must_use]
     pub fn with_lazy_prefix(self, first: impl Fn() -> Vec<u8> + Send + Sync + 'static) -> Self {
-        let Self { producer, format } = self;
-        Self { format, ..Self::new(move |sink| sink(&first()).and_then(|()| producer(sink))) }
+        let producer = self.producer;
+        Self {
+            producer: Box::new(move |sink| sink(&first()).and_then(|()| producer(sink))),
+            ..self
+        }
     }
 
     /// Passes each chunk to `sink`, and stops at the first error.

@@ -19,6 +19,7 @@ use tollkeeper_engine::cold_sort::ColdSort;
 use super::change_file::{self, ChangeFile, VerifiedChanges};
 use super::error::DiskError;
 use super::files::{self, Directory, OpenError};
+use super::format::Format;
 use super::instance::{self, InstanceFile, InstanceIdentity};
 use super::layout::{Damage, SnapshotHeader, read_outline};
 use super::node_files::{EMPTIED_MARKER, is_state_file, is_temp_file, list_node_files};
@@ -429,10 +430,14 @@ impl StagedSnapshot {
 
         let name = self.file_name();
         let identity = self.instance.identity();
+        let format = snapshot.cluster.format();
         let written = write(&*self.storage, &name, identity, self.number, snapshot, pace);
         let written = written.and_then(|written| {
             verify_file(&*self.storage, &name, pace)?;
-            self.instance.raise_format(written.format)?;
+            // A snapshot under earlier rules has only what the directory's log already had.
+            if format == Format::LATEST {
+                self.instance.raise_format()?;
+            }
             Ok(written)
         });
         if written.is_err() {

@@ -75,14 +75,14 @@ pub(super) type DeferredInit = Box<dyn Fn() -> io::Result<()> + Send>;
 pub struct InstanceFile {
     storage: Arc<dyn Storage>,
     identity: InstanceIdentity,
-    /// The highest format that is known to be durable. The lock is held while the file is written.
-    synced_format: Mutex<Format>,
+    /// Whether the latest format is known to be durable. The lock is held while the file is written.
+    is_raised: Mutex<bool>,
     deferred_init: Mutex<Option<DeferredInit>>,
 }
 
 impl InstanceFile {
     pub(super) fn new(storage: Arc<dyn Storage>, identity: InstanceIdentity) -> Self {
-        Self { storage, identity, synced_format: Mutex::default(), deferred_init: Mutex::default() }
+        Self { storage, identity, is_raised: Mutex::default(), deferred_init: Mutex::default() }
     }
 
     pub(super) fn defer_init(&self, preparation: DeferredInit) {
@@ -106,38 +106,22 @@ impl InstanceFile {
         self.identity
     }
 
-    /// Raises the directory's format to what a policy in `language` requires. The policy must not
-    /// be stored until this has succeeded.
-    pub fn raise_format_for_language(&self, language: u8) -> io::Result<()> {
-        let format = Format::for_language(language);
-        if format > Format::Three {
-            self.run_deferred_init()?;
-        }
-        self.raise_format(format)
-    }
-
-    /// Durably raises the directory's format to at least `format`.
+    /// Durably raises the directory's format to [`Format::LATEST`].
     ///
     /// This must succeed before a restarted node could find any data in that format. On error,
     /// either the old or the new file is in place.
-    pub(super) fn raise_format(&self, format: Format) -> io::Result<()> {
-        // This release writes no lower format, so there is nothing to raise.
-        if format == Format::Three {
-            return Ok(());
-        }
-
-        let mut synced_format = self.synced_format.lock().unwrap_or_else(PoisonError::into_inner);
-        if *synced_format < format {
-            let found = self.storage.read(FILE_NAME)?;
-            let is_intact = InstanceIdentity::decode(&found) == Ok(self.identity);
-            let is_high_enough = is_intact && u32_at(&found, 8) >= format.number();
-            if is_high_enough {
+    pub fn raise_format(&self) -> io::Result<()> {
+        self.run_deferred_init()?;
+        let mut is_raised = self.is_raised.lock().unwrap_or_else(PoisonError::into_inner);
+        if !*is_raised {
+            let latest = self.identity.encode();
+            if self.storage.read(FILE_NAME).is_ok_and(|found| found[..] == latest) {
                 // An earlier attempt may have stopped between the rename and the directory sync.
                 self.storage.sync_directory()?;
             } else {
-                write(&*self.storage, &self.identity.encode_as(format))?;
+                write(&*self.storage, &latest)?;
             }
-            *synced_format = format;
+            *is_raised = true;
         }
         Ok(())
     }
@@ -152,16 +136,11 @@ pub(super) fn write(storage: &dyn Storage, bytes: &[u8]) -> io::Result<()> {
 }
 
 impl InstanceIdentity {
-    /// Encodes the instance file of a new directory. Cluster members also send these bytes to each
-    /// other.
+    /// Encodes the instance file. Cluster members also send these bytes to each other.
     pub fn encode(&self) -> [u8; BYTES] {
-        self.encode_as(Format::Three)
-    }
-
-    fn encode_as(&self, format: Format) -> [u8; BYTES] {
         let mut out = [0; BYTES];
         out[..8].copy_from_slice(&MAGIC);
-        out[8..12].copy_from_slice(&format.number().to_le_bytes());
+        out[8..12].copy_from_slice(&VERSION_MAX.to_le_bytes());
         // Bytes 12..16 and 56..60 are reserved. They are zero, and only the checksum reads them.
         out[16..32].copy_from_slice(&self.id);
         out[32..48].copy_from_slice(&self.seed);

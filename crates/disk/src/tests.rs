@@ -331,7 +331,10 @@ fn files_of_others_are_refused() {
 fn files_of_other_versions_are_not_called_damaged() {
     let disk = FaultyDisk::default();
     drop(open(&disk).unwrap());
-    disk.flip_bit("instance", 8 * 8);
+    // This turns version 9 into 2.
+    for bit in [0, 1, 3] {
+        disk.flip_bit("instance", 8 * 8 + bit);
+    }
     let error = open(&disk).err().unwrap().to_string();
     assert!(error.contains("has format version 2") && !error.contains("damaged"), "{error}");
     // A backup has left its directory, so it has the version of its keys too.

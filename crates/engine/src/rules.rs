@@ -1,12 +1,14 @@
 //! The rules version, which says which release's semantics apply.
 //!
-//! All replicas must apply a log entry in the same way, so a cluster keeps the old rules while any
-//! member may run an old release. Each change of rules has a constant here, and code tests for the
-//! change with a comparison such as `state.rules_version() >= rules::HOLDS`. The old rules are in
-//! the `legacy` modules.
+//! All replicas must apply a log entry in the same way, whichever release wrote the entry. Each
+//! change of rules has a constant here, and code tests for the change with a comparison such as
+//! `state.rules_version() >= rules::HOLDS`. The old rules are in the `legacy` modules.
 //!
-//! A standalone node always has [`LATEST`]. Its data format depends only on what it stores. In a
-//! cluster, the log sets the version through `State::apply_rules_version`.
+//! Rules older than the last release's serve only to replay old entries, so only code that runs
+//! during apply may name them. `tests/tidy.rs` lists that code outside this crate.
+//!
+//! A standalone node always has [`LATEST`]. In a cluster, the log sets the version through
+//! `State::apply_rules_version`.
 
 use alloc::sync::Arc;
 
@@ -30,7 +32,7 @@ pub const WALL_TIME_STEPS: RulesVersion = RulesVersion(7);
 /// Release 0.4.0. Totals are kept as [`crate::billing::totals`] describes.
 pub const BILLING: RulesVersion = RulesVersion(8);
 /// A gap has a cause, and may concern one customer. Before, it marks the whole limit.
-pub const GAPS: RulesVersion = BILLING;
+pub(crate) const GAPS: RulesVersion = BILLING;
 /// A series records changes to its `keep` and meter, and counts erasures.
 pub(crate) const SERIES_EDITS: RulesVersion = BILLING;
 /// Totals track when share holders may have unflushed charges.
@@ -39,20 +41,13 @@ pub(crate) const UNFLUSHED_SPANS: RulesVersion = BILLING;
 pub(crate) const ENDED_SERIES_CORRECTIONS: RulesVersion = BILLING;
 /// A late charge follows its chain. Before, each link counts as a separate limit.
 pub(crate) const LATE_CHAINS: RulesVersion = BILLING;
-/// A correction's own time determines its window. Before, the windows of its charge do.
-pub const CORRECTION_TIMES: RulesVersion = BILLING;
-/// Each API has a reserve of memory for totals, in which recorded accounts take priority.
-pub const TOTALS_RESERVES: RulesVersion = BILLING;
-pub const IDEMPOTENCY_KEYS: RulesVersion = BILLING;
-/// The Redis command `INCREX`.
-pub const INCREX: RulesVersion = BILLING;
 
 /// Release 0.5.0. Reservations create [holds](crate::billing::holds).
 pub const HOLDS: RulesVersion = RulesVersion(9);
 /// A limit can refuse a request that gets no total. Before, the request is served.
 pub(crate) const STRICT_LIMITS: RulesVersion = HOLDS;
 /// Totals track the sync state of each member.
-pub const SYNC_STATES: RulesVersion = HOLDS;
+pub(crate) const SYNC_STATES: RulesVersion = HOLDS;
 /// Gaps have all their causes, and the gap of a refused total says what was missed.
 pub(crate) const GAP_CAUSES: RulesVersion = HOLDS;
 /// A total inherits the refusals of unknown customers if it is created out of order, or for an
@@ -71,11 +66,9 @@ pub(crate) const LINKED_CUSTOMERS: RulesVersion = HOLDS;
 /// A grant records when it was exhausted, and then no longer counts towards the maximums.
 pub(crate) const EXHAUSTED_GRANTS: RulesVersion = HOLDS;
 /// Erasing a customer also removes the name from the customer's balance.
-pub const ERASED_BALANCE_NAMES: RulesVersion = HOLDS;
+pub(crate) const ERASED_BALANCE_NAMES: RulesVersion = HOLDS;
 /// A log entry prunes only a few balances, and a balance remains after its last grant is pruned.
 pub(crate) const BALANCE_PRUNING: RulesVersion = HOLDS;
-/// Credits can be revoked in part, and balances deleted in several steps.
-pub const PARTIAL_CREDIT_CHANGES: RulesVersion = HOLDS;
 /// A link that is in debt denies even a cost of 0.
 pub(crate) const DEBT_DENIES_ZERO_COST: RulesVersion = HOLDS;
 /// A refund consults the totals for what a balance no longer remembers.
@@ -86,12 +79,8 @@ pub(crate) const UNCOUNTED_SETTLEMENTS: RulesVersion = HOLDS;
 pub(crate) const RETROACTIVE_IN_SESSIONS: RulesVersion = HOLDS;
 /// The refund of a revoked request skips the links after the last one that paid.
 pub(crate) const REVOKES_REACHED_LINKS: RulesVersion = HOLDS;
-/// Known customers still get totals when there is no memory for more idempotency keys.
-pub(crate) const BILLING_MEMORY_FIRST: RulesVersion = HOLDS;
 /// Limit ids are reused, so the state's hash omits the limit id of each counter.
 pub const LIMIT_ID_REUSE: RulesVersion = HOLDS;
-/// A state of any size can be hashed, because hashing does not delay the log.
-pub const BACKGROUND_HASHING: RulesVersion = HOLDS;
 
 /// Release 0.6.0. A node's correction is either applied exactly or leaves a gap.
 pub const CORRECTIONS: RulesVersion = RulesVersion(10);
@@ -101,7 +90,9 @@ pub(crate) const EARLY_REFUNDS: RulesVersion = CORRECTIONS;
 /// A balance orders its draws and debt by their windows. Before, it orders them by their bookings.
 pub(crate) const DRAWS_BY_WINDOW: RulesVersion = CORRECTIONS;
 /// A sync state records the member's last contact and time of death.
-pub const MEMBER_CONTACTS: RulesVersion = CORRECTIONS;
+pub(crate) const MEMBER_CONTACTS: RulesVersion = CORRECTIONS;
+/// Policy changes are recorded in a history, and their preconditions are checked.
+pub const POLICY_HISTORY: RulesVersion = CORRECTIONS;
 
 /// Release 0.7.0. A shorter `keep` takes effect after a grace period. Before, it does so at once.
 pub const GRACE_PERIOD: RulesVersion = RulesVersion(11);
@@ -111,6 +102,8 @@ pub(crate) const UNRECORDED_CORRECTIONS: RulesVersion = GRACE_PERIOD;
 pub(crate) const LATE_REFUSAL_TIMES: RulesVersion = GRACE_PERIOD;
 /// A node's correction skips a current total that does not exist, because the charge is not in it.
 pub(crate) const MARKED_CORRECTIONS: RulesVersion = GRACE_PERIOD;
+/// The policy history records watches and their verdicts.
+pub const POLICY_WATCHES: RulesVersion = GRACE_PERIOD;
 
 impl RulesVersion {
     pub const fn for_apply_version(apply_version: u8) -> Self {

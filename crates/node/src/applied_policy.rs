@@ -188,12 +188,11 @@ impl AppliedPolicy {
         let version = policy.version();
         let origin = format!("{origin}, by `policy apply`");
         check_balances(service.state(), &policy).map_err(ReplaceError::from)?;
-        let language = policy.language();
         let series = series_retentions(service.state());
         let prepared = service.policies().prepare(policy, service.policies().ids())?;
 
         if let Some(instance) = &self.instance {
-            instance.raise_format_for_language(language)?;
+            instance.raise_format()?;
         }
         self.save(Some(SavedAppliedPolicy {
             local_version: local_files.version,

@@ -16,19 +16,16 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use tollkeeper_cluster::change::{Change, ChangeDecodeError, PolicyChange, PolicyStep};
-use tollkeeper_cluster::versions::{
-    CORRECTIONS_APPLY_VERSION, GRACE_PERIOD_APPLY_VERSION, apply_version_for_change,
-};
+use tollkeeper_cluster::versions::apply_version_for_change;
 use tollkeeper_cluster::{
-    Audit, ChangeRefusal, Host, HostReason, LoadedRecords, RestoreError, SavedRecords,
-    active_version, wire,
+    Audit, ChangeRefusal, Host, HostReason, LoadedRecords, RestoreError, SavedRecords, wire,
 };
-use tollkeeper_disk::{Format, InstanceIdentity, LazyChunks, LimitName, encode_records};
+use tollkeeper_disk::{InstanceIdentity, LazyChunks, LimitName, encode_records};
 use tollkeeper_engine::billing::totals::to_epoch_secs;
 use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::key::Seed;
-use tollkeeper_engine::numbering::LimitIdEpoch;
 use tollkeeper_engine::quota::Kind;
+use tollkeeper_engine::rules;
 use tollkeeper_engine::shares::Share;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{Now, Timestamp};
@@ -171,16 +168,10 @@ impl ServiceHost {
         precompiled.unwrap_or_else(|| prepare_policy(sources, &self.service, self.ids()))
     }
 
-    /// Returns whether the log has established that all members record the policy history.
-    pub(crate) fn is_history_enabled(&self) -> bool {
-        active_version(self) >= CORRECTIONS_APPLY_VERSION
-    }
-
     /// Applies the log entry that activates `sources`.
     ///
-    /// Until the history is enabled, it has only the active policy, and preconditions are ignored
-    /// as in older releases. All nodes thus start from the same history, whenever each was
-    /// upgraded.
+    /// Under the rules before the history, the history has only the active policy, and
+    /// preconditions are ignored. All nodes thus start from the same history.
     fn apply_policy(
         &self,
         sources: PolicySources,
@@ -188,12 +179,13 @@ impl ServiceHost {
         now: Now,
     ) -> Result<ChangeResult, ChangeRefusal> {
         let mut history = PolicyHistory::default();
-        let is_enabled = self.is_history_enabled();
+        let rules_version = self.service.state().rules_version();
+        let is_enabled = rules_version >= rules::POLICY_HISTORY;
         if is_enabled {
             history = self.service.policies().history();
             history.check(&metadata).map_err(invalid_change)?;
         }
-        metadata.watch.take_if(|_| active_version(self) < GRACE_PERIOD_APPLY_VERSION);
+        metadata.watch.take_if(|_| rules_version < rules::POLICY_WATCHES);
         if history.record_verdict(&sources.texts, &metadata) {
             self.service.policies().set_history(history);
             return Ok(ChangeResult::Policy(sources.version()));
@@ -347,7 +339,6 @@ impl Host for ServiceHost {
             LoggedChange::Policy(sources, metadata) => {
                 let delete_now = metadata.delete_now;
                 let applied = self.apply_policy(sources, metadata, now)?;
-                // Older releases ignore the flag, but beside them there are no grace periods.
                 if delete_now {
                     self.service.policies().end_grace_periods(now);
                 }
@@ -381,16 +372,12 @@ impl Host for ServiceHost {
 
         let bytes = match sources {
             Some(sources) => {
-                let format = match loaded.policy.numbering().epoch {
-                    LimitIdEpoch(0) => Format::for_language(loaded.policy.language()),
-                    _ => Format::Seven,
-                };
                 let head = encode_saved_state(&sources, &id_registry, [].into_iter());
                 let mut bytes = encode_records(records);
                 if history.has_recorded_changes() {
                     bytes = bytes.with_lazy_prefix(move || encode_history(&history));
                 }
-                bytes.with_prefix(head).with_min_format(format)
+                bytes.with_prefix(head)
             }
             None => LazyChunks::default().with_prefix(vec![NO_POLICY]),
         };
@@ -460,32 +447,5 @@ mod tests {
         assert!(sources(POLICY_CHANGE_BYTES_MAX - 100).is_ok());
         let reason = sources(POLICY_CHANGE_BYTES_MAX).unwrap_err().to_string();
         assert!(reason.starts_with("a cluster's policy may have at most 819200 bytes"), "{reason}");
-    }
-
-    /// Nodes of the first version know the changes 1 and 3. They cannot compile the second policy.
-    #[test]
-    fn older_nodes_do_not_know_the_change_of_a_policy_in_a_newer_language() {
-        for (api, kinds) in [
-            ("a.denied.body = '1'", [3, 1]),
-            ("a.denied.type = 'text'", [0x83, 0x81]),
-            ("a.limit.l = { fixed = '1/s', charge = 'debt' }", [0x43, 0x41]),
-            ("a.envoy.keys = 'plain'", [0x23, 0x21]),
-            ("a.envoy = {}", [0x23, 0x21]),
-            ("a.limit.never.fixed = '1/s'", [0x23, 0x21]),
-            ("a.limit.l = { fixed = '1/s', per = ['ip/32'] }", [0x23, 0x21]),
-            ("headers.limit.l.fixed = '1/s'", [0x23, 0x21]),
-        ] {
-            let text = format!("schema = 1\n[api]\n{api}\n");
-            let texts = vec![("p.toml".to_owned(), text)];
-            let sources = PolicySources { origin: "a test".to_owned(), texts };
-            let language = sources.compile(&Seed::new([7; 16])).unwrap().language();
-            let changes = [PolicyStep::Announce, PolicyStep::Activate]
-                .map(|step| sources.to_change(step, language).unwrap());
-            assert_eq!(changes.clone().map(|change| change[0]), kinds);
-            let [precompiled, change] =
-                changes.map(|change| decode_logged_change(&change).unwrap());
-            assert!(matches!(precompiled, LoggedChange::Announcement(it) if it == sources));
-            assert!(matches!(change, LoggedChange::Policy(it, _) if it == sources));
-        }
     }
 }

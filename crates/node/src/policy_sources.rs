@@ -6,6 +6,7 @@ use tollkeeper_cluster::change::{PolicyChange, PolicyStep};
 use tollkeeper_cluster::entry::POLICY_CHANGE_BYTES_MAX;
 use tollkeeper_engine::codec::{ByteReader, ByteWriter};
 use tollkeeper_engine::key::Seed;
+use tollkeeper_policy::maxima::LANGUAGE_MAX;
 use tollkeeper_policy::{LoadErrors, Policy, Source};
 use tollkeeper_service::operator::WatchStatus;
 use tollkeeper_service::{LoadedPolicy, PolicyMetadata, PolicySubmission};
@@ -53,22 +54,20 @@ impl PolicySources {
         Policy::compile(&texts, seed)
     }
 
-    /// Encodes the policy as a change for the Raft log. `language` is the version of the policy
-    /// language that the policy needs.
+    /// Encodes the policy as a change for the Raft log.
     ///
     /// # Errors
     ///
     /// Fails if the change does not fit in one log entry.
-    pub fn to_change(&self, step: PolicyStep, language: u8) -> Result<Bytes, PolicyTooLong> {
-        self.to_change_with(step, language, &PolicyMetadata::default())
+    pub fn to_change(&self, step: PolicyStep) -> Result<Bytes, PolicyTooLong> {
+        self.to_change_with(step, &PolicyMetadata::default())
     }
 
-    /// Encodes the policy like [`Self::to_change`], followed by `metadata`. Older releases ignore
-    /// the bytes after the sources. The metadata does not count towards the size of the policy.
+    /// Encodes the policy like [`Self::to_change`], followed by `metadata`. The metadata does not count
+    /// towards the size of the policy.
     pub(crate) fn to_change_with(
         &self,
         step: PolicyStep,
-        language: u8,
         metadata: &PolicyMetadata,
     ) -> Result<Bytes, PolicyTooLong> {
         let mut files = Vec::new();
@@ -81,7 +80,7 @@ impl PolicySources {
             let flags = watch | if metadata.delete_now { DELETE_NOW } else { 0 };
             files.extend((flags != 0).then_some(flags));
         }
-        let change = PolicyChange { step, language, files: &files }.encode();
+        let change = PolicyChange { step, language: LANGUAGE_MAX, files: &files }.encode();
         let bytes = change.len() - (files.len() - source_bytes);
         if bytes > POLICY_CHANGE_BYTES_MAX {
             return Err(PolicyTooLong { bytes });
@@ -89,10 +88,9 @@ impl PolicySources {
         Ok(change)
     }
 
-    /// Checks that the policy fits in a log entry, without compiling it. The language does not
-    /// affect the result.
+    /// Checks that the policy fits in a log entry, without compiling it.
     pub(crate) fn check_length(&self) -> Result<(), PolicyTooLong> {
-        self.to_change(PolicyStep::Activate, 1).map(drop)
+        self.to_change(PolicyStep::Activate).map(drop)
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {

@@ -38,7 +38,7 @@ pub const BUILT_IN: Source<'static> = Source { name: "media", text: include_str!
 #[derive(Debug)]
 pub struct Policy {
     pub(super) version: u64,
-    pub(super) language: u8,
+    pub(super) has_braced_routes: bool,
     pub(super) sources: Vec<(String, String)>,
     /// The secret for hashing identities and counter keys.
     pub(super) seed: Seed,
@@ -97,28 +97,9 @@ impl Policy {
         &self.numbering
     }
 
-    /// Returns the version of the policy language that this policy requires. A server rejects a
-    /// policy that requires a newer version than it supports.
-    ///
-    /// | version | adds |
-    /// | --- | --- |
-    /// | 2 | HTTP dates, plain-text bodies, `notify`, routes ordered only by their paths |
-    /// | 3 | `unsettled`, `charge = "debt"` |
-    /// | 4 | `envoy`, and some names and settings that are errors up to version 3 |
-    /// | 5 | `answer`, `delay` and more |
-    /// | 6 | `local`, `clear`, `keep`, `bearer`, `ietf-12`, `otherwise`, account attributes |
-    /// | 7 | `final_after`, weighted sums, `split`, `prepaid` |
-    /// | 8 | `header`, ranges, regular expressions, `scale` and more |
-    /// | 9 | `delay` on `concurrent` |
-    pub fn language(&self) -> u8 {
-        let limits = self.handles.iter().flat_map(|handle| handle.limits());
-        let calendars =
-            limits.filter_map(|limit| Some(limit.capacity.calendar.as_ref()?.required_language()));
-        let tests = self.tests.iter().map(|test| test.language);
-        let language = tests.chain(calendars).fold(self.language, u8::max);
-
-        debug_assert!(language <= crate::maxima::LANGUAGE_MAX);
-        language
+    /// Returns whether a route contains a `{name}` parameter, which data format 2 matches literally.
+    pub fn has_braced_routes(&self) -> bool {
+        self.has_braced_routes
     }
 
     /// Returns the name and text of each file.

@@ -16,8 +16,6 @@ pub struct Test {
     pub(crate) start: UtcTime,
     pub(crate) identities: Identities,
     pub(crate) steps: Vec<TestStep>,
-    /// The version of the policy language that it needs.
-    pub(crate) language: u8,
 }
 
 impl Test {

@@ -173,7 +173,6 @@ impl<'a> World<'a> {
         for (_, limit) in policy.api_limits() {
             assert_eq!(limit.share.is_some(), limit.no_share_reason().is_none(), "{limit:?}");
         }
-        assert!(policy.shares().is_empty() || policy.language() >= 5);
 
         let handles = policy.handles();
         for round in 0..12 {
@@ -541,7 +540,7 @@ mod corpus {
     /// that requests reach the feature.
     #[test]
     fn the_language_seeds_compile_and_pass_their_tests() {
-        let mut newest = 0;
+        let mut has_newest = false;
         for (path, input) in corpus("policy") {
             if !path.contains("/seed-language-") {
                 continue;
@@ -552,9 +551,9 @@ mod corpus {
             let report = policy.run_tests();
             let is_passed = report.passed() > 0 && report.failed() == 0;
             assert!(is_passed, "{path}: {}", crate::render_report(&report));
-            newest = newest.max(policy.language());
+            has_newest |= path.contains(&format!("/seed-language-{LANGUAGE_MAX}-"));
         }
-        assert_eq!(newest, LANGUAGE_MAX, "fuzz/corpus/policy needs seeds for the newest language");
+        assert!(has_newest, "fuzz/corpus/policy needs seeds for the newest language");
     }
 
     #[test]

@@ -61,12 +61,9 @@ impl LimitIdRecord {
 /// Why a policy's new names cannot get ids. The operator must act.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IdAllocationError {
-    /// Ids have run out, and some cluster member may not support reusing them.
-    #[error(
-        "this cluster's policies have used more than {max} names of {what}: upgrade all nodes to \
-         version 0.5.0, which reclaims unused names"
-    )]
-    NeedsUpgrade { what: &'static str, max: usize },
+    /// Ids have run out in the replay of an entry whose rules reuse none.
+    #[error("this cluster's policies have used more than {max} names of {what}")]
+    NamesExhausted { what: &'static str, max: usize },
     /// Too many of the limits that the policy removes can still be charged.
     #[error(
         "this policy's limits plus the old limits still in use exceed the maximum of {LIMITS_MAX}: \
@@ -201,7 +198,7 @@ impl IdRegistry {
             let next = LimitIdRecord::new(LimitId(self.limits.len() as u16 + 1), limit.kind);
             let number = self.limits.entry(name_of(limit)).or_insert(next);
             if usize::from(number.id.0) > LIMITS_MAX {
-                return Err(IdAllocationError::NeedsUpgrade { what: "limits", max: LIMITS_MAX });
+                return Err(IdAllocationError::NamesExhausted { what: "limits", max: LIMITS_MAX });
             }
             number.kind = limit.kind;
             renumbered[usize::from(limit.id.0)] = number.id;
@@ -247,7 +244,7 @@ impl IdRegistry {
                 Some(number) => *number,
                 None if self.handles.len() >= HANDLE_NUMBERS_MAX => {
                     let label = "APIs and classes";
-                    return Err(IdAllocationError::NeedsUpgrade {
+                    return Err(IdAllocationError::NamesExhausted {
                         what: label,
                         max: HANDLE_NUMBERS_MAX,
                     });

@@ -5,7 +5,8 @@ use tollkeeper_engine::charge::CHARGES_MAX;
 /// The combined size of a policy's files.
 pub const POLICY_BYTES_MAX: usize = 1 << 20;
 
-/// The newest [language version](crate::Policy::language) that this release supports.
+/// The newest version of the policy language that this release supports. Every policy change in a
+/// cluster's log states this version.
 pub const LANGUAGE_MAX: u8 = 9;
 
 pub const REGEX_BYTES_MAX: usize = 1024;

@@ -25,7 +25,6 @@
 //! | `evaluator` | evaluating all requests in a single order |
 //! | `early` | replies that the leader sends before their effects are committed |
 //! | `slow_thread` | the thread for long-running units |
-//! | `legacy` | requests while a cluster member supports only format 3 |
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 // Fuzz builds include the unit tests' helpers, but use only some of them.
@@ -69,8 +68,6 @@ pub mod evaluator;
 pub mod early;
 
 pub mod slow_thread;
-
-pub mod legacy;
 
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;

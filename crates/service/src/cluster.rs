@@ -150,25 +150,6 @@ pub type ChangeReply = ClusterFuture<Result<ChangeResult, NodeError>, SubmitErro
 /// outcome is unknown.
 pub type BatchReply = oneshot::Receiver<Result<AppliedBatch, SubmitError>>;
 
-/// A change that is enabled only once all members support it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GatedChange {
-    /// Several changes at once.
-    Batch,
-    /// A stacked override, or an override for a network.
-    Override,
-    /// An override that stops all denials of an API.
-    AllowOverride,
-    /// An order for prepaid credits.
-    Credits,
-    /// The Redis command `INCREX`.
-    Increx,
-    /// The revocation of part of a grant.
-    PartialRevocation,
-    /// A policy change that is recorded in the history, and may have a precondition.
-    PolicyHistory,
-}
-
 /// This node's view of its cluster. The default methods describe a standalone node.
 pub trait Peers: Send + Sync {
     /// Returns this node's Raft node id, which is 0 on a standalone node.
@@ -236,17 +217,6 @@ pub trait Peers: Send + Sync {
     /// Returns whether this node knows that it has been removed from the cluster.
     fn is_removed(&self) -> bool {
         false
-    }
-
-    /// Returns a member that did not support batches of changes when this node last saw it.
-    fn outdated_member(&self) -> Option<u64> {
-        None
-    }
-
-    /// Describes the member that must be upgraded or started before the cluster accepts such a
-    /// change. Returns `None` if all members support it.
-    fn upgrade_blocker(&self, _: GatedChange) -> Option<String> {
-        None
     }
 
     fn write_metrics(&self, _: &mut MetricsPage) {}
@@ -369,11 +339,6 @@ pub trait Consensus: Peers {
     /// yet in its table.
     fn unflushed(&self, _: &Charge) -> u64 {
         0
-    }
-
-    /// Returns whether all members can apply charges deferred by local fallback.
-    fn supports_deferred_charges(&self) -> bool {
-        true
     }
 }
 

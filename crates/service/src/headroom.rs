@@ -16,7 +16,6 @@ use tollkeeper_engine::billing::totals::{
     Customer, RetainedLimit, Series, SeriesExtensions, to_epoch_secs,
 };
 use tollkeeper_engine::charge::LimitId;
-use tollkeeper_engine::growth_budget::TotalsHeadroom;
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::rules;
 use tollkeeper_engine::state::State;
@@ -211,9 +210,6 @@ impl Capacity<'_> {
         for api in self.core.loaded().policy.apis() {
             let utilization = match capacities.get(api) {
                 None => 0.0,
-                Some(_) if totals.rules_version() < rules::BILLING => {
-                    f64::from(growth_budget.totals != TotalsHeadroom::Any)
-                }
                 Some(headroom) => {
                     headroom.used as f64
                         / headroom.unknown_customer_threshold(growth_budget.totals).max(1) as f64

@@ -124,8 +124,8 @@ pub use check::request::{
 };
 pub use check::request_batch::{RequestBatch, SharedDecider};
 pub use cluster::{
-    BatchReply, ChangeReply, ClusterControl, ClusterError, ClusterFuture, Consensus, GatedChange,
-    InitCluster, NewCluster, NodeError, Peers, Promotion, ReadinessError,
+    BatchReply, ChangeReply, ClusterControl, ClusterError, ClusterFuture, Consensus, InitCluster,
+    NewCluster, NodeError, Peers, Promotion, ReadinessError,
 };
 pub use headroom::{Capacity, FULL_FOR, LIMIT_KEYS_PERCENT, default_limit_keys_max};
 pub use loaded_policy::LoadedPolicy;
@@ -145,7 +145,6 @@ pub use operator::change_queue::{
 };
 pub use operator::for_tests::ForTestsError;
 pub use operator::growth::{CapacityError, Growth};
-pub use operator::legacy::NeedsUpgrade;
 pub use operator::outage_override::{OutageOverrideError, OutageOverrides};
 pub use operator::policies::{PreparedPolicy, Reloads, ReplaceError};
 pub use operator::record_rules::RecordError;

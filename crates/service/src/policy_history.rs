@@ -62,11 +62,6 @@ pub enum WatchStatus {
 impl WatchStatus {
     pub const ALL: [Self; 4] = [Self::Pending, Self::Passed, Self::Inconclusive, Self::RolledBack];
 
-    /// The message if a cluster cannot record watches yet. The CLI recognizes it, so it must not
-    /// change.
-    pub const UNSUPPORTED: &'static str =
-        "watches are sampled and recorded only once all nodes are upgraded";
-
     pub const fn name(self) -> &'static str {
         match self {
             Self::Pending => "pending",
@@ -89,7 +84,7 @@ pub struct StoredPolicy {
     pub origin: String,
     /// The name and text of each file.
     pub texts: Vec<(String, String)>,
-    /// `None` if the policy was applied without a watch. Older releases ignore the field.
+    /// `None` if the policy was applied without a watch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub watch: Option<WatchStatus>,
 }
@@ -105,10 +100,6 @@ pub struct PolicyConflict {
 impl PolicyConflict {
     /// The start of the message, by which the CLI recognizes a conflict. It must not change.
     pub const PREFIX: &'static str = "another policy change came first";
-
-    /// The message if a cluster cannot detect conflicts yet. The CLI recognizes this one too.
-    pub const NO_HISTORY: &'static str =
-        "`replaces` needs the policy history, which starts once all nodes are upgraded";
 }
 
 /// The stored policies, oldest first. Cloning copies no policy text.

@@ -30,7 +30,6 @@ struct State {
     waiting: Vec<Waiting>,
     batches: usize,
     commands: usize,
-    has_format_4_member: bool,
     is_catching_up: bool,
     can_time_jump: bool,
     system_clock: UtcTime,
@@ -58,11 +57,6 @@ impl Log {
         });
         service.join_log(Arc::clone(&log) as Arc<dyn Consensus>);
         log
-    }
-
-    /// Says whether a member runs the release of format 4.
-    pub fn set_format_4_member(&self, is_member: bool) {
-        self.state.lock().unwrap().has_format_4_member = is_member;
     }
 
     pub fn set_system_clock(&self, time: UtcTime) {
@@ -196,12 +190,6 @@ impl Log {
 impl Peers for Log {
     fn connectivity(&self) -> BTreeMap<u64, bool> {
         self.state.lock().unwrap().peer.into_iter().map(|node| (node, false)).collect()
-    }
-
-    fn upgrade_blocker(&self, change: crate::GatedChange) -> Option<String> {
-        let is_unknown = change == crate::GatedChange::Override
-            && self.state.lock().unwrap().has_format_4_member;
-        is_unknown.then(|| "a member is older".to_owned())
     }
 }
 

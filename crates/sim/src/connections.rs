@@ -223,7 +223,7 @@ fn inject_fault(cluster: &mut TestCluster, random: &mut Random) -> Option<usize>
 }
 
 fn run_seed(seed: u64) -> Coverage {
-    let mut cluster = TestCluster::start_with_legacy(seed, &[false; 3]);
+    let mut cluster = TestCluster::start_all(seed);
     let mut random = Random::new(seed);
     let new_decider =
         |up: &RunningNode| Decider::new(Protocol::Binary, Arc::clone(up.host.service()));

@@ -186,8 +186,4 @@ impl Consensus for SimConsensus {
     fn unflushed(&self, charge: &Charge) -> u64 {
         self.cluster_node().share_holder.unflushed(charge)
     }
-
-    fn supports_deferred_charges(&self) -> bool {
-        self.cluster_node().supports_deferred_charges()
-    }
 }

@@ -50,8 +50,6 @@ pub(super) fn policy_requiring(apply_version: u8, serial: u64) -> u64 {
 
 pub(super) struct SimHost {
     pub(super) node: usize,
-    /// Whether the node stands for an old release, which supports only apply version 1.
-    is_legacy: bool,
     /// Whether clients use a real policy, as in every scenario with a local fallback budget.
     has_real_policy: bool,
     has_totals_clients: bool,
@@ -67,7 +65,7 @@ pub(super) struct SimHost {
 }
 
 impl SimHost {
-    pub(super) fn new(node: usize, is_legacy: bool, oracle: SharedOracle) -> Self {
+    pub(super) fn new(node: usize, oracle: SharedOracle) -> Self {
         let fallback_bytes = oracle.lock().unwrap().fallback_bytes;
         let (has_real_policy, has_totals_clients) =
             (fallback_bytes.is_some(), oracle.lock().unwrap().has_totals_clients);
@@ -95,7 +93,6 @@ impl SimHost {
             has_subscribers,
             has_refund_clients,
             node,
-            is_legacy,
             has_real_policy,
             has_totals_clients,
             inner,
@@ -130,7 +127,7 @@ impl SimHost {
         }
         let texts = vec![("sim.toml".to_owned(), text)];
         let policy = PolicySources { origin: number.to_string(), texts };
-        self.inner.apply_change(&policy.to_change(PolicyStep::Activate, 1).unwrap(), now).unwrap();
+        self.inner.apply_change(&policy.to_change(PolicyStep::Activate).unwrap(), now).unwrap();
         let account = Account { account: format!("account {number}").into(), tier: None };
         let (api, attribute, value) = ("sim".into(), "key".into(), number.to_le_bytes().into());
         let change = OperatorChange::PutIdentity(Identity { api, attribute, value, account });
@@ -212,10 +209,6 @@ impl Host for SimHost {
         if self.is_credit_change(change) {
             self.oracle.lock().unwrap().log_times.record_credit_change(change, now);
             return self.inner.apply_change(change, now);
-        }
-        if self.is_legacy && self.required_apply_version(change) > 1 {
-            let reason = format!("old node {} got a change that it does not know", self.node);
-            self.oracle.lock().unwrap().require(Err(reason));
         }
         let version = change
             .try_get_u64_le()

@@ -219,12 +219,10 @@ async fn send_attempt(
             }
         });
     if matches!(entry.user, User::Retrying | User::Replaying) {
-        batch
-            .set_last_idempotency_key(
-                handle,
-                RawIdempotencyKey { principal: "gateway", text: &number.to_le_bytes() },
-            )
-            .ok()?;
+        batch.set_last_idempotency_key(
+            handle,
+            RawIdempotencyKey { principal: "gateway", text: &number.to_le_bytes() },
+        );
     }
     if entry.user != User::NoDeadline {
         batch.respond_before(decider.cluster_time().after(Nanos::from_millis(80)));

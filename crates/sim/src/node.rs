@@ -53,8 +53,6 @@ pub(super) struct Node {
     pub(super) drift_ppm: i64,
     /// Incremented at each start and each crash.
     pub(super) boot: u64,
-    /// Whether the node simulates the first release.
-    pub(super) is_legacy: bool,
     /// The highest peer protocol that the node advertises. `None` for the current one.
     pub(super) protocol: Option<u16>,
     pub(super) timing: Timing,
@@ -109,7 +107,6 @@ impl Node {
             wall_offset: Arc::new(AtomicI64::new(0)),
             drift_ppm,
             boot: 0,
-            is_legacy: false,
             protocol: None,
             timing: Timing::DEFAULT,
             replies_early: false,
@@ -168,11 +165,10 @@ impl Node {
         };
         let clocks = Arc::new(clocks);
         SystemClock::simulate_raw(clocks.read().raw);
-        let host = Arc::new(SimHost::new(self.number, self.is_legacy, Arc::clone(oracle)));
+        let host = Arc::new(SimHost::new(self.number, Arc::clone(oracle)));
         let local = LocalNode::new(self.id, CLUSTER, "sim");
         let mut local = local.map_err(|error| failed(&error))?;
-        local.version_max =
-            if self.is_legacy { 2 } else { self.protocol.unwrap_or(local.version_max) };
+        local.version_max = self.protocol.unwrap_or(local.version_max);
         let is_full = Arc::clone(&self.is_full);
         let parts = NodeParts {
             local,
@@ -256,7 +252,7 @@ impl Node {
         known.time.on_restart(self.number);
         known.applied_once.on_restart(self.number);
         drop(known);
-        let host = Arc::new(SimHost::new(self.number, self.is_legacy, Arc::clone(oracle)));
+        let host = Arc::new(SimHost::new(self.number, Arc::clone(oracle)));
         let plan = ReplayInput {
             node: self.id,
             storage: Arc::new(Mutex::new(data_directory)),

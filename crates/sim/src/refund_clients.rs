@@ -128,7 +128,7 @@ impl RefundClients {
         if may_send
             && self.active.len() < ACTIVE_MAX
             && self.random.chance_per_mille(20)
-            && world.has_activated_format_8()
+            && world.has_time()
         {
             self.add_customer(world);
         }
@@ -331,7 +331,7 @@ impl Account {
         if is_refund || matches!(call, Call::Second { has_key: true, .. }) {
             let text = format!("{}-{is_refund}", self.number);
             let key = RawIdempotencyKey { principal: "shop", text: text.as_bytes() };
-            batch.set_last_idempotency_key(handle, key).ok()?;
+            batch.set_last_idempotency_key(handle, key);
         }
         if let Call::Second { deadline, .. } = call {
             batch.respond_before(decider.cluster_time().after(deadline));

@@ -52,18 +52,11 @@ pub(super) struct TestCluster {
 
 impl TestCluster {
     fn start(seed: u64) -> Self {
-        Self::start_with_legacy(seed, &[false; ROGUE_NODE])
+        Self::start_configured(seed, ROGUE_NODE, |_| {})
     }
 
-    /// Starts one node for each element of `old`, which says whether that node runs an old release.
-    pub(super) fn start_with_legacy(seed: u64, old: &[bool]) -> Self {
-        Self::start_configured(seed, old.len(), |node| node.is_legacy = old[node.number])
-    }
-
-    /// Starts three nodes, of which `older` supports peer protocols only up to `protocol`.
-    pub(super) fn start_mixed_protocol(seed: u64, older: usize, protocol: u16) -> Self {
-        let prepare = |node: &mut Node| node.protocol = (node.number == older).then_some(protocol);
-        Self::start_configured(seed, 3, prepare)
+    pub(super) fn start_all(seed: u64) -> Self {
+        Self::start_configured(seed, 3, |_| {})
     }
 
     /// Starts the first `count` of the three members, and waits until they decide requests.
@@ -188,6 +181,9 @@ impl TestCluster {
             id.encode(&mut frame);
         }
         fill(&mut frame);
+        // The flags, and an unknown submission time.
+        frame.put_u8(1);
+        frame.put_u64_le(0);
         let mut out = BytesMut::new();
         wire::put_link(&frame, &mut out).unwrap();
         self.send(from, leader, Purpose::Link, &out);

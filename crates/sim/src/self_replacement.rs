@@ -80,7 +80,7 @@ struct ReplacementSim {
 
 impl ReplacementSim {
     fn start(seed: u64) -> Self {
-        Self::from_cluster(TestCluster::start_with_legacy(seed, &[false; 3]), seed)
+        Self::from_cluster(TestCluster::start_all(seed), seed)
     }
 
     fn from_cluster(cluster: TestCluster, seed: u64) -> Self {
@@ -365,7 +365,7 @@ fn a_stable_node_id_can_be_reused_right_after_it_was_closed() {
     // Wait until just after a round of status requests.
     let requested_at = |sim: &ReplacementSim| {
         let statuses = sim.cluster.running_node(leader).cluster_node.peer_statuses();
-        statuses[&id(lost)].clock.map(|clock| clock.received_at_raw)
+        statuses[&id(lost)].clock.received_at_raw
     };
     let before = requested_at(&sim);
     sim.run_until("a status", |sim| requested_at(sim) != before);
@@ -404,19 +404,4 @@ fn a_node_whose_old_disk_is_back_keeps_its_id() {
     sim.run_until("the learner's end", ReplacementSim::is_converged);
     assert_eq!(sim.cluster.nodes[2].id, id(2));
     sim.require_all_charges();
-}
-
-/// An older member would reject the node's certificate under the new Raft node id.
-#[test]
-fn no_id_is_issued_while_a_member_lacks_stable_node_ids() {
-    let old = 2;
-    let mut sim = ReplacementSim::from_cluster(TestCluster::start_mixed_protocol(3, old, 7), 3);
-    let leader = sim.leader().unwrap();
-    assert_ne!(leader, old);
-    sim.lose_disk(1 - leader);
-    sim.run(6000);
-    assert_eq!((sim.leader(), sim.used_ids.len()), (Some(leader), 0));
-    sim.cluster.nodes[old].protocol = None;
-    sim.restart(&[old], 1);
-    sim.run_until("the new voter", ReplacementSim::is_converged);
 }

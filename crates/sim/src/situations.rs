@@ -5,12 +5,11 @@ use std::sync::{Arc, Mutex};
 
 use tollkeeper_cluster::peer::SnapshotStore;
 use tollkeeper_cluster::types::SnapshotMeta;
-use tollkeeper_cluster::{Host, LocalShareHolder, MembershipChanges, snapshot_meta};
+use tollkeeper_cluster::{LocalShareHolder, MembershipChanges, snapshot_meta};
 use tollkeeper_engine::batch::{Command, CommandBatch, Outcome, Outcomes};
 use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::quota::{Align, Quota};
-use tollkeeper_engine::rules;
 use tollkeeper_engine::time::{Nanos, Now, SECOND, Timestamp};
 
 use super::clock::TICK_NANOS;
@@ -100,7 +99,7 @@ impl TestCluster {
 /// emptied the new window, which admitted twice its limit.
 #[test]
 fn a_refund_stays_in_its_window_however_long_all_nodes_were_down() {
-    let mut cluster = TestCluster::start_with_legacy(1, &[false; 3]);
+    let mut cluster = TestCluster::start_all(1);
     let (first_at, _) = cluster.apply_to_window(CHECK, 1000);
     cluster.restart_after(WINDOW_SECONDS / 10, 3);
     assert_eq!(cluster.refund(100, first_at), 900);
@@ -115,27 +114,11 @@ fn a_refund_stays_in_its_window_however_long_all_nodes_were_down() {
     assert_eq!(cluster.oracle.lock().unwrap().violation, None);
 }
 
-/// A node with protocol 7 records no wall time steps, and cannot read a snapshot that has any.
-#[test]
-fn wall_time_steps_are_kept_only_once_all_members_know_their_rules() {
-    let mut cluster = TestCluster::start_mixed_protocol(1, 2, 7);
-    for (protocol, step_count) in [(Some(7), 0), (None, 1)] {
-        cluster.nodes[2].protocol = protocol;
-        cluster.restart_after(if step_count == 0 { WINDOW_SECONDS } else { 0 }, 3);
-        for node in 0..3 {
-            let state = cluster.running_node(node).host.state();
-            assert_eq!(state.wall_time_steps().all().len().min(1), step_count);
-            assert!(state.rules_version() >= rules::UNITS);
-        }
-    }
-    assert_eq!(cluster.oracle.lock().unwrap().violation, None);
-}
-
 /// Regression test: the leader built an entry larger than a log segment, which stopped its Raft.
 /// The size omitted refusals, which can be far larger than a batch of identical checks.
 #[test]
 fn no_entry_is_larger_than_a_segment() {
-    let mut cluster = TestCluster::start_with_legacy(1, &[false; 3]);
+    let mut cluster = TestCluster::start_all(1);
     let long = batch(CHECK, (0..200).map(|key| charge(ShareLimit::Subtracted, key, 1)).collect());
     for outcomes in cluster.submit_all(&vec![long; 20]) {
         assert!(matches!(outcomes.list[199], Outcome::Decided(_)));
@@ -153,7 +136,7 @@ fn no_entry_is_larger_than_a_segment() {
 /// in between twice.
 #[test]
 fn an_earlier_snapshot_does_not_rename_a_later_one() {
-    let mut cluster = TestCluster::start_with_legacy(1, &[false; 3]);
+    let mut cluster = TestCluster::start_all(1);
     let [earlier, later] = [(); 2].map(|()| cluster.snapshot_to_send(0));
     assert!(earlier.0.last_log_id < later.0.last_log_id);
     let data_directory = Arc::new(Mutex::new(cluster.nodes[1].open_data_directory().unwrap()));
@@ -172,7 +155,7 @@ fn an_earlier_snapshot_does_not_rename_a_later_one() {
 /// snapshot, openraft's own purge rule then requested a shorter purge, and failed an assertion.
 #[test]
 fn a_snapshot_does_not_shorten_a_purge_that_waits() {
-    let mut cluster = TestCluster::start_with_legacy(1, &[false; 3]);
+    let mut cluster = TestCluster::start_all(1);
     let leader =
         (0..3).find(|node| cluster.running_node(*node).cluster_node.raft.is_leader()).unwrap();
     let (cluster_node, follower) =
@@ -223,7 +206,7 @@ fn a_node_that_keeps_its_log_purges_nothing_after_a_snapshot() {
 #[test]
 fn a_leader_changes_the_members_right_after_its_election() {
     for seed in 1..=3 {
-        let mut cluster = TestCluster::start_with_legacy(seed, &[false; 3]);
+        let mut cluster = TestCluster::start_all(seed);
         let leader =
             (0..3).find(|node| cluster.running_node(*node).cluster_node.raft.is_leader()).unwrap();
         let successor = (leader + 1) % 3;
@@ -252,7 +235,7 @@ fn a_leader_changes_the_members_right_after_its_election() {
 #[test]
 fn other_tasks_run_while_a_large_entry_is_applied() {
     const BATCHES: u64 = 16;
-    let mut cluster = TestCluster::start_with_legacy(1, &[false; 3]);
+    let mut cluster = TestCluster::start_all(1);
     // Smaller batches would be merged into one proposal.
     let checks = |first| (first..first + 33).map(|key| charge(ShareLimit::Fixed, key, 1)).collect();
     let submit = |number| {
@@ -279,7 +262,7 @@ fn other_tasks_run_while_a_large_entry_is_applied() {
 /// the leader waited ten seconds for the acknowledgement before sending anything.
 #[test]
 fn a_follower_that_starts_again_during_a_snapshot_soon_gets_entries() {
-    let mut cluster = TestCluster::start_with_legacy(1, &[false; 3]);
+    let mut cluster = TestCluster::start_all(1);
     let leader =
         (0..3).find(|node| cluster.running_node(*node).cluster_node.raft.is_leader()).unwrap();
     let (cluster_node, follower) =
@@ -322,7 +305,7 @@ fn a_follower_that_starts_again_during_a_snapshot_soon_gets_entries() {
 #[test]
 fn a_follower_that_catches_up_from_a_snapshot_learns_all_outcomes() {
     for is_snapshot_newer in [false, true] {
-        let mut cluster = TestCluster::start_with_legacy(1, &[false; 3]);
+        let mut cluster = TestCluster::start_all(1);
         let leads = |node: &usize| cluster.running_node(*node).cluster_node.raft.is_leader();
         let leader = (0..3).find(leads).unwrap();
         let follower = (leader + 1) % 3;
@@ -362,7 +345,7 @@ fn a_follower_that_catches_up_from_a_snapshot_learns_all_outcomes() {
 /// The others write off an unreachable share holder, so it must have stopped deciding by then.
 #[test]
 fn a_share_holder_that_is_partitioned_decides_from_its_share_only_during_its_lease() {
-    let mut cluster = TestCluster::start_with_legacy(1, &[false; 3]);
+    let mut cluster = TestCluster::start_all(1);
     cluster.oracle.lock().unwrap().has_shares = true;
     cluster.restart_after(0, 3);
     let answers_after = |cluster: &mut TestCluster, ticks| {

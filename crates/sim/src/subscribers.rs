@@ -320,7 +320,7 @@ impl Subscriber {
             self.attempt = Some(attempt);
             return;
         }
-        if self.outstanding.is_none() && is_same_boot && world.expects_holds() {
+        if self.outstanding.is_none() && is_same_boot {
             world.check_bill(self, attempt.node);
         }
         world.tally.unknown += u64::from(self.outstanding.is_some());
@@ -380,7 +380,7 @@ impl Subscriber {
         let parts = [paid.plan, paid.credits, paid.overage].into_iter().filter(|units| *units > 0);
         let is_right = parts.eq(receipt.paid.iter().map(|link| link.units));
         // The receipt of an idempotent replay lists no links.
-        if !is_right && receipt.state == ReservationState::Closed && world.expects_holds() {
+        if !is_right && receipt.state == ReservationState::Closed {
             world.oracle.lock().unwrap().require(Err(format!("{receipt:?} should have {paid:?}")));
         }
     }

@@ -17,7 +17,6 @@ use super::faults::{
     BASIC_FAULTS, EARLY_REPLY_FAULTS, Fault, OUTAGE_FAULTS, PlannedFault, SHARE_HOLDER_FAULTS,
 };
 use super::history::{Oracle, SharedOracle};
-use super::invariants::bills::HOLD_INVARIANT_VIOLATED;
 use super::invariants::waits::WaitTally;
 use super::limits::FIRST_POLICY;
 use super::network::Network;
@@ -455,16 +454,6 @@ fn plans_seeds() {
 #[ignore = "takes long; .ci/long runs it"]
 fn plans_campaign() {
     run_campaign(Scenario::Plans);
-}
-
-/// The check detects billing without holds, even though it runs only after all reservations have
-/// ended.
-#[test]
-fn plans_without_holds_break_the_invariant() {
-    let report = run_on_own_thread(3, Scenario::PlansWithoutHolds, false);
-    let is_noticed =
-        matches!(&report.verdict, Verdict::Violated(why) if why.contains(HOLD_INVARIANT_VIOLATED));
-    assert!(is_noticed, "{}", summary(&report));
 }
 
 /// Each total matches the log, a final total never changes, and the right links pay.

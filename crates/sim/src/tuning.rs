@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use tollkeeper_cluster::Tuning;
-use tollkeeper_engine::time::Nanos;
 use tollkeeper_redis::Thresholds;
 
 pub(super) const SMALL: Tuning = Tuning {
@@ -14,7 +13,6 @@ pub(super) const SMALL: Tuning = Tuning {
     slice_bytes_max: 512,
     log_entries_kept: 50,
     lease: Duration::from_millis(250),
-    write_offs_count_for: Nanos::from_secs(1),
     // There are no other threads, so fake contention for about a third of the entries.
     simulate_contention: |applied| applied.time.as_nanos().count_ones().is_multiple_of(3),
     redis: Thresholds { watches_min: 8, expiring_millis: 3, exact_bytes_max: 4 << 10, slots: 200 },

@@ -50,7 +50,6 @@ use super::share_limits::{self, ShareLimit};
 use super::subscribers::Subscriber;
 use super::totals_clients::TotalsClient;
 use super::tuning::SMALL;
-use super::versions::PROTOCOL_BEFORE_HOLDS;
 use super::wait_clients::WaitClients;
 use super::writers::Writer;
 use departures::Departure;
@@ -656,8 +655,6 @@ pub(super) enum Scenario {
     Departures,
     /// Subscriptions with prepaid credits and overage.
     Plans,
-    /// `Plans`, with a member that is too old for holds. Estimates then affect bills.
-    PlansWithoutHolds,
     /// The basic scenario, plus early replies to Redis clients.
     EarlyReplies,
     /// Nodes with leader priorities: `Log` for odd seeds, and `EarlyReplies` for even seeds.
@@ -675,7 +672,7 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
         Scenario::Outages | Scenario::Totals | Scenario::Bills | Scenario::FullMemory => 0,
         Scenario::Priorities if seed.is_multiple_of(2) => 1,
         Scenario::Departures | Scenario::Waits => 0,
-        Scenario::Plans | Scenario::PlansWithoutHolds => 0,
+        Scenario::Plans => 0,
         _ => CLIENTS,
     };
     match scenario {
@@ -701,10 +698,6 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
         Scenario::Plans => {
             world.add_subscribers(seed);
             world.add_refund_clients();
-        }
-        Scenario::PlansWithoutHolds => {
-            world.add_subscribers(seed);
-            world.nodes[0].protocol = Some(PROTOCOL_BEFORE_HOLDS);
         }
     }
     let mut clients: Vec<Client> =

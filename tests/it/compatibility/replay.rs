@@ -141,7 +141,7 @@ fn decompress(path: &Path) -> Vec<u8> {
 fn a_policy_watch_is_recorded_only_from_apply_version_11_on() {
     let texts = vec![("policy.toml".to_owned(), "schema = 1\napi.a.limit.l.level = 1".to_owned())];
     let sources = PolicySources { origin: "a test".to_owned(), texts };
-    let change = sources.to_change(PolicyStep::Activate, 8).unwrap();
+    let change = sources.to_change(PolicyStep::Activate).unwrap();
     // An empty author, and the flags of a pending watch.
     let change = [&change[..], &[0; 4], &[0b10]].concat();
 

@@ -44,9 +44,8 @@ pub struct EraseResponse {
     pub totals: usize,
     /// Units in erased totals that were not final yet.
     pub units_not_final: u64,
-    /// The number of balances whose name and grant reasons were erased. `None` if a node is too old
-    /// to support that, so that both remain.
-    pub balances: Option<usize>,
+    /// The number of balances whose name and grant reasons were erased.
+    pub balances: usize,
     /// The account that was erased along with the named identity.
     pub account: Option<String>,
     /// The number of denial spans, on all nodes.

@@ -33,7 +33,7 @@ pub(super) async fn page(request: &PageRequest<'_>) -> HttpResult {
     let loaded = request.port.service.loaded_arc();
     let access = Arc::clone(&request.http.access);
     let policies = request.port.service.policies();
-    let history = history_card(&policies.history(), policies.history_blocker().as_deref());
+    let history = history_card(&policies.history());
     let worker = &request.port.report_queue;
     worker.run(move || respond_html(content(&loaded, &access, &history))).await
 }
@@ -107,7 +107,7 @@ fn content(loaded: &LoadedPolicy, access: &Access, history: &Html) -> Html {
 }
 
 /// Renders the stored policies, newest first. `blocker` says why a cluster records no changes.
-fn history_card(history: &PolicyHistory, blocker: Option<&str>) -> Html {
+fn history_card(history: &PolicyHistory) -> Html {
     html! {
         section #versions .card.stack {
             h3 { "History" }
@@ -140,13 +140,9 @@ fn history_card(history: &PolicyHistory, blocker: Option<&str>) -> Html {
                 }
             }
             p .muted {
-                @if let Some(blocker) = blocker {
-                    "Policy changes are not recorded yet: " (render_message(blocker)) "."
-                } @else {
-                    (render_message("To undo the last change, run `tollkeeper policy rollback`. \
-                        To see what has changed since an earlier policy, run \
-                        `tollkeeper policy diff NUMBER running`."))
-                }
+                (render_message("To undo the last change, run `tollkeeper policy rollback`. \
+                    To see what has changed since an earlier policy, run \
+                    `tollkeeper policy diff NUMBER running`."))
             }
         }
     }

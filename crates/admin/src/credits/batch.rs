@@ -31,7 +31,6 @@ pub(crate) async fn batch(port: &AdminPort, request: HttpRequest) -> HttpResult 
     let access = Arc::clone(&request.access);
     let (credit_changes, mut report) =
         run_blocking(move || dry_run_rows(&service, &access, &rows)).await?;
-    port.service.credit_submitter().check_members_support(&credit_changes)?;
 
     // An import skips the rows that are reported as unchanged, so their state must be on disk.
     if port.service.change_queue().is_failing()

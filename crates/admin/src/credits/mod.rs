@@ -142,7 +142,6 @@ async fn submit_credit_change(
     change: CreditChange,
 ) -> Result<CreditChangeOutcome, HttpError> {
     let credit_changes = vec![change];
-    port.service.credit_submitter().check_members_support(&credit_changes)?;
     let simulation = port.service.credit_submitter().dry_run(&credit_changes);
     for outcome in simulation.outcomes {
         outcome?;

@@ -19,7 +19,7 @@ use tollkeeper_engine::time::Now;
 
 use crate::formats::command_batch::templates;
 use crate::formats::entry::{ProposedBatch, decode_batch};
-use crate::formats::versions::BILLING_APPLY_VERSION;
+use crate::formats::versions::IDEMPOTENCY_KEYS_APPLY_VERSION;
 
 use super::in_flight;
 
@@ -44,7 +44,7 @@ pub(super) fn set_growth_budget(
 ) {
     proposed.refused.retain(|(position, _)| (*position as usize) < COMMANDS_MAX);
     let growth_budget = headroom.growth_budget();
-    let may_have_ids = proposed.required_version() >= BILLING_APPLY_VERSION;
+    let may_have_ids = proposed.required_version() >= IDEMPOTENCY_KEYS_APPLY_VERSION;
     if !may_have_ids && has_capacity_everywhere(state.totals().bytes(), &growth_budget) {
         return;
     }

@@ -143,7 +143,6 @@ impl EvaluationQueue {
         host: &Arc<dyn Host>,
         proposals: &Arc<Proposals>,
         clock: impl Fn() -> Now + Clone + Send + 'static,
-        are_all_upgraded: bool,
         queue: &mut VecDeque<Proposal>,
     ) -> bool {
         let shared = Arc::clone(&self.shared);
@@ -167,10 +166,7 @@ impl EvaluationQueue {
         while let Some((mut batch, since)) = self.waiting.pop_front() {
             let is_late = since.is_some_and(|since| now.time.since(since).get() > wait_nanos_max);
             let is_overloaded = self.waiting.len() >= QUEUE_MAX;
-            if !are_all_upgraded || is_late || is_overloaded {
-                if !are_all_upgraded {
-                    batch.policy = TOO_NEW;
-                }
+            if is_late || is_overloaded {
                 set_command(&mut batch, Command::Evaluate { bytes: 0, bytes_max: 0 }, Vec::new());
                 queue.push_back(Proposal::Batch(batch));
                 continue;

@@ -11,15 +11,15 @@ use crate::proposals::ProposalPayload;
 /// `term` (8 bytes), `prev_sequence` (8) and the number of proposals (4).
 const FRAME_HEADER_BYTES: usize = 20;
 
-/// The flags (1 byte) and `submitted_at` (8), which follow the proposals. Releases up to 0.5.0 omit the
-/// trailer, and ignore it.
+/// The flags (1 byte) and `submitted_at` (8), which follow the proposals.
 const FRAME_TRAILER_BYTES: usize = 9;
 
 // The first byte of each proposal in a frame.
 const KIND_BATCH: u8 = 1;
 const KIND_CHANGE: u8 = 2;
 
-/// The bit of `changes_may_overtake` in the flags.
+/// The only flag, which is always set. Without the flag, a leader with peer protocol 12 would queue
+/// the sender's changes behind its batches.
 const CHANGES_MAY_OVERTAKE: u8 = 1;
 
 /// A command batch or a change that has an id, but is not yet in a log entry.
@@ -83,22 +83,13 @@ pub(super) struct ForwardFrame {
     /// the first frame. Lets the leader detect lost frames.
     pub(super) prev_sequence: u64,
     pub(super) proposals: Vec<Proposal>,
-    /// Whether the leader may propose the sender's changes ahead of its earlier batches. An older
-    /// sender could conclude that those batches are lost, and charge their requests again.
-    pub(super) changes_may_overtake: bool,
     /// The sender's calendar time when the oldest of the proposals was submitted, if known.
     pub(super) submitted_at: Option<UtcTime>,
 }
 
 impl ForwardFrame {
     pub(super) fn new(term: u64, prev_sequence: u64) -> Self {
-        Self {
-            term,
-            prev_sequence,
-            proposals: Vec::new(),
-            changes_may_overtake: true,
-            submitted_at: None,
-        }
+        Self { term, prev_sequence, proposals: Vec::new(), submitted_at: None }
     }
 
     pub(super) fn encode(&self) -> Bytes {
@@ -122,7 +113,7 @@ impl ForwardFrame {
                 }
             }
         }
-        out.put_u8(if self.changes_may_overtake { CHANGES_MAY_OVERTAKE } else { 0 });
+        out.put_u8(CHANGES_MAY_OVERTAKE);
         out.put_u64_le(self.submitted_at.map_or(0, UtcTime::as_nanos));
         out.into()
     }
@@ -159,10 +150,12 @@ impl ForwardFrame {
                 }
             });
         }
-        let changes_may_overtake = bytes.try_get_u8().unwrap_or(0) & CHANGES_MAY_OVERTAKE != 0;
-        let submitted_at =
-            bytes.try_get_u64_le().ok().filter(|at| *at > 0).map(UtcTime::from_nanos);
-        Ok(Self { term, prev_sequence, proposals, changes_may_overtake, submitted_at })
+        if bytes.len() < FRAME_TRAILER_BYTES {
+            return Err(Malformed::Truncated);
+        }
+        let _flags = bytes.get_u8();
+        let submitted_at = Some(bytes.get_u64_le()).filter(|at| *at > 0).map(UtcTime::from_nanos);
+        Ok(Self { term, prev_sequence, proposals, submitted_at })
     }
 }
 
@@ -198,11 +191,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_of_release_0_5_0_has_no_time() {
+    fn a_frame_ends_with_its_submission_time() {
         let submitted_at = Some(UtcTime::from_nanos(7));
         let bytes = ForwardFrame { submitted_at, ..ForwardFrame::new(1, 2) }.encode();
-        let old = bytes.slice(..bytes.len() - FRAME_TRAILER_BYTES);
-        assert_eq!(ForwardFrame::decode(old).unwrap().submitted_at, None);
+        assert!(ForwardFrame::decode(bytes.slice(..bytes.len() - 1)).is_err());
         assert_eq!(ForwardFrame::decode(bytes).unwrap().submitted_at, submitted_at);
     }
 }

@@ -24,7 +24,7 @@ use crate::formats::entry::{
     Action, BATCHES_MAX, CHANGE_BYTES_MAX, COMMANDS_PER_ENTRY, ENTRY_BYTES_MAX, HEADER_BYTES,
     Malformed, ProposalId, TOO_NEW, decode_batch,
 };
-use crate::formats::versions::{BILLING_APPLY_VERSION, FIRST_APPLY_VERSION, UNITS_APPLY_VERSION};
+use crate::formats::versions::{APPLY_VERSION_MIN, IDEMPOTENCY_KEYS_APPLY_VERSION};
 use crate::host::{ChangeRefusal, Host};
 use crate::peer::BoxFuture;
 use crate::proposals::{COALESCED_PARTS_MAX, Proposals};
@@ -46,7 +46,6 @@ const NO_POLICY: u64 = u64::MAX;
 pub(super) struct LeaderState {
     pub(super) leader: LeaderId,
     pub(super) stamper: Timestamper,
-    /// Holds a change only if the change must not overtake the batches before it.
     pub(super) queue: VecDeque<Proposal>,
     /// The changes that can be proposed next.
     pub(super) changes: VecDeque<Proposal>,
@@ -140,7 +139,7 @@ impl LeaderState {
             awaits_clock: false,
             linger: AdaptiveLinger::new(tuning.callers_min),
             flush_linger_until: None,
-            active_version: FIRST_APPLY_VERSION,
+            active_version: APPLY_VERSION_MIN,
             last_callers: 0,
             demands: Default::default(),
             scratch_batch: CommandBatch::default(),
@@ -153,11 +152,8 @@ impl LeaderState {
     /// An activated version stays active, even if a member goes down while the first entry of that
     /// version is in flight.
     pub(super) fn advance_apply_version(&mut self, needed: u8) -> u8 {
-        let apply_version = needed.max(self.active_version);
-        if apply_version >= UNITS_APPLY_VERSION {
-            self.active_version = apply_version;
-        }
-        apply_version
+        self.active_version = needed.max(self.active_version);
+        self.active_version
     }
 
     /// Returns the number of callers that the queued proposals from this node represent, and the
@@ -191,14 +187,14 @@ impl LeaderState {
     pub(super) fn push_local(&mut self, proposal: Proposal) -> usize {
         let queued = self.queue.len();
         let prev_sequence = core::mem::replace(&mut self.own_sequence, proposal.id().sequence);
-        self.push(proposal, prev_sequence, true);
+        self.push(proposal, prev_sequence);
         self.queue.get(queued).map_or(0, Proposal::callers)
     }
 
     /// Queues a new proposal. `prev_sequence` is the previous sequence number from the same node,
     /// or 0.
     #[inline]
-    fn push(&mut self, proposal: Proposal, prev_sequence: u64, may_overtake: bool) {
+    fn push(&mut self, proposal: Proposal, prev_sequence: u64) {
         match proposal {
             Proposal::Batch(batch) if batch.policy == ANY_POLICY => self.evaluation.push(batch),
             Proposal::Batch(mut batch) if prev_sequence > 0 => {
@@ -209,8 +205,8 @@ impl LeaderState {
                 batch.callers = numbers.clamp(1, COALESCED_PARTS_MAX as u64) as usize;
                 self.queue.push_back(Proposal::Batch(batch));
             }
-            Proposal::Change(..) if may_overtake => self.changes.push_back(proposal),
-            proposal => self.queue.push_back(proposal),
+            Proposal::Change(..) => self.changes.push_back(proposal),
+            Proposal::Batch(_) => self.queue.push_back(proposal),
         }
     }
 
@@ -263,7 +259,7 @@ impl LeaderState {
             }
 
             match validate(&proposal, host, &mut self.scratch_batch) {
-                Ok(()) => self.push(proposal, prev_sequence, frame.changes_may_overtake),
+                Ok(()) => self.push(proposal, prev_sequence),
                 Err(invalid) if stats.malformed_log_throttle.try_acquire() => {
                     logging::warn!(
                         peer = node,
@@ -278,11 +274,7 @@ impl LeaderState {
     }
 
     /// Returns whether a change is waiting, and may be proposed now.
-    pub(super) fn has_ready_change(&mut self) -> bool {
-        let is_change = |proposal: &mut Proposal| matches!(proposal, Proposal::Change(..));
-        while let Some(change) = self.queue.pop_front_if(is_change) {
-            self.changes.push_back(change);
-        }
+    pub(super) fn has_ready_change(&self) -> bool {
         !self.changes.is_empty() && self.clock_entry.is_none() && self.in_flight.accepts_change()
     }
 
@@ -407,7 +399,7 @@ impl LeaderState {
                 needs = refuse_without_capacity(&table, &mut headroom, &mut batch, count, now);
             }
             if host.state().totals().is_in_use()
-                || batch.required_version() >= BILLING_APPLY_VERSION
+                || batch.required_version() >= IDEMPOTENCY_KEYS_APPLY_VERSION
             {
                 set_growth_budget(host.state(), &headroom, &mut batch);
             }

@@ -1,9 +1,9 @@
 //! The encoding of a *change*: an operator's command in the log.
 //! `docs/internals/formats/cluster.md` has the layout.
 //!
-//! A policy change has a [`PolicyStep`] and the version of the policy language that it needs. Up to
-//! language 7, both are packed into the first byte (see `legacy`). Later languages take three
-//! bytes: `4, 1, 8` activates a policy in language 8.
+//! A policy change has a [`PolicyStep`] and a version of the policy language, in three bytes:
+//! `4, 1, 9` activates a policy in language 9. Stored entries up to language 7 pack both into the
+//! first byte (see `legacy`).
 
 mod legacy;
 
@@ -29,7 +29,7 @@ pub enum Change<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PolicyChange<'a> {
     pub step: PolicyStep,
-    /// The [language version](tollkeeper_policy::Policy::language) that the policy needs.
+    /// The version of the policy language that a node must support.
     pub language: u8,
     /// The policy's files, in the host's encoding.
     pub files: &'a [u8],
@@ -95,13 +95,9 @@ impl<'a> PolicyChange<'a> {
         }
     }
 
-    /// Encodes the change so that every release that supports its language can decode it.
     pub fn encode(&self) -> Bytes {
-        let step = self.step as u8;
-        let mut bytes = match legacy::language_bit(self.language) {
-            Some(bit) => vec![step | bit],
-            None => vec![NUMBERED_POLICY, step, self.language],
-        };
+        debug_assert!(self.language > legacy::LAST_LANGUAGE, "no node would decode the change");
+        let mut bytes = vec![NUMBERED_POLICY, self.step as u8, self.language];
         bytes.extend_from_slice(self.files);
         bytes.into()
     }
@@ -119,7 +115,7 @@ mod tests {
 
     #[test]
     fn each_language_comes_back_as_it_was_written() {
-        for language in 1..=u8::MAX {
+        for language in legacy::LAST_LANGUAGE + 1..=u8::MAX {
             for step in [PolicyStep::Announce, PolicyStep::Activate] {
                 let change = PolicyChange { step, language, files: b"files" };
                 assert_eq!(PolicyChange::decode(&change.encode()).unwrap(), change);
@@ -130,10 +126,15 @@ mod tests {
     #[test]
     fn released_languages_keep_their_byte_and_later_ones_have_a_number() {
         let bytes = |step, language| PolicyChange { step, language, files: &[] }.encode().to_vec();
-        let released =
-            |step| (1..=7).flat_map(|language| bytes(step, language)).collect::<Vec<_>>();
-        assert_eq!(released(PolicyStep::Activate), [1, 129, 65, 33, 17, 9, 5]);
-        assert_eq!(released(PolicyStep::Announce), [3, 131, 67, 35, 19, 11, 7]);
+        for (step, firsts) in [
+            (PolicyStep::Activate, [1, 129, 65, 33, 17, 9, 5]),
+            (PolicyStep::Announce, [3, 131, 67, 35, 19, 11, 7]),
+        ] {
+            for (first, language) in firsts.into_iter().zip(1..) {
+                let expected = PolicyChange { step, language, files: &[] };
+                assert_eq!(PolicyChange::decode(&[first]).unwrap(), expected);
+            }
+        }
         assert_eq!(bytes(PolicyStep::Activate, 8), [4, 1, 8]);
         assert_eq!(bytes(PolicyStep::Announce, 200), [4, 3, 200]);
     }

@@ -111,7 +111,7 @@ pub struct ProposedBatch {
     /// The leader's estimate of how many callers are waiting for the batch. Not stored in the log.
     pub callers: usize,
     /// The origin node's calendar time when the batch, or the oldest batch in its frame, was
-    /// submitted. Releases up to 0.5.0 do not send it. Not stored in the log.
+    /// submitted. Not stored in the log.
     pub submitted_at: Option<UtcTime>,
 }
 

@@ -2,8 +2,8 @@
 //!
 //! During a rolling upgrade, nodes of different releases share one log and must apply it
 //! identically. Each entry therefore carries an *apply version*, which selects the semantics that
-//! all nodes use for it. The leader writes the lowest apply version that describes the entry, so
-//! old nodes can read the log for as long as one of them is a member.
+//! all nodes use for it. This build proposes no entry below [`APPLY_VERSION_MIN`]. The earlier rows
+//! of `VERSIONS` describe the entries of stored logs, and the tags that every replica verifies.
 //! `docs/internals/formats/cluster.md` has the details.
 //!
 //! A command batch states the apply version that it needs in its *version tag*. Tag 0 means apply
@@ -16,7 +16,6 @@
 use tollkeeper_engine::batch::{Command, CommandBatch};
 use tollkeeper_engine::charge::{Amend, Charge, ChargeOn};
 use tollkeeper_engine::reservation::Step;
-use tollkeeper_engine::rules;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::shares::ShareHolderStep;
 use tollkeeper_policy::maxima::LANGUAGE_MAX;
@@ -56,8 +55,8 @@ const FIRST: Version = Version {
 /// All versions, oldest first.
 const VERSIONS: &[Version] = &[
     FIRST,
-    Version { apply_version: 2, protocol: DIAL_BACK_PROTOCOL, language: 2, ..FIRST },
-    Version { apply_version: CLOCK_APPLY_VERSION, protocol: 4, language: 2, ..FIRST },
+    Version { apply_version: 2, protocol: 3, language: 2, ..FIRST },
+    Version { apply_version: 3, protocol: 4, language: 2, ..FIRST },
     Version {
         apply_version: 4,
         protocol: 5,
@@ -91,8 +90,8 @@ const VERSIONS: &[Version] = &[
         ..FIRST
     },
     Version {
-        apply_version: WALL_TIME_STEPS_APPLY_VERSION,
-        protocol: INTRODUCTION_PROTOCOL,
+        apply_version: 7,
+        protocol: 8,
         language: 6,
         required_by_command: |command| match command {
             Command::ShareHolder { step: ShareHolderStep::Acquire(share), .. } => {
@@ -111,7 +110,7 @@ const VERSIONS: &[Version] = &[
     // This row need not detect the new kinds of totals events, or late charges on a fallback chain.
     // Nodes send those only once this version is active.
     Version {
-        apply_version: BILLING_APPLY_VERSION,
+        apply_version: IDEMPOTENCY_KEYS_APPLY_VERSION,
         protocol: 9,
         language: 7,
         required_by_change: |change| {
@@ -127,15 +126,15 @@ const VERSIONS: &[Version] = &[
         required_by_charge: Charge::is_payment,
     },
     Version {
-        apply_version: HOLDS_APPLY_VERSION,
+        apply_version: 9,
         protocol: 10,
         language: 8,
         required_by_change: OperatorChange::has_format_7_credit_changes,
         ..FIRST
     },
-    Version { apply_version: CORRECTIONS_APPLY_VERSION, protocol: 11, language: 8, ..FIRST },
+    Version { apply_version: 10, protocol: 11, language: 8, ..FIRST },
     Version {
-        apply_version: GRACE_PERIOD_APPLY_VERSION,
+        apply_version: 11,
         protocol: 12,
         language: 9,
         required_by_change: OperatorChange::sets_allow_override,
@@ -150,59 +149,18 @@ const _: () = assert!(
 
 /// The apply version that every release supports.
 pub(crate) const FIRST_APPLY_VERSION: u8 = FIRST.apply_version;
+/// The oldest apply version under which this build serves, which is that of the last release. A
+/// quorum activates this version, whereas later versions wait for every member.
+pub const APPLY_VERSION_MIN: u8 = 11;
 /// The newest apply version that this build supports.
 pub const APPLY_VERSION_MAX: u8 = VERSIONS[VERSIONS.len() - 1].apply_version;
-pub(crate) const PROTOCOL_MIN: u16 = FIRST.protocol;
+/// The oldest peer protocol version that this build accepts.
+pub const PROTOCOL_MIN: u16 = VERSIONS[(APPLY_VERSION_MIN - FIRST_APPLY_VERSION) as usize].protocol;
 /// The newest peer protocol version that this build supports.
 pub const PROTOCOL_MAX: u16 = VERSIONS[VERSIONS.len() - 1].protocol;
 
-/// From this protocol version on, a node opens a connection when a peer asks it to.
-pub(crate) const DIAL_BACK_PROTOCOL: u16 = 3;
-
-/// From this protocol version on, both ends of a connection report how much of the log they have.
-pub(crate) const INTRODUCTION_PROTOCOL: u16 = 8;
-
-/// The apply version of the oldest release that can share a cluster with this one, the release with
-/// format 3.
-pub(crate) const OLDEST_RELEASED_APPLY_VERSION: u8 = 4;
-
-/// Required by entries that set the clock or the window offset.
-pub(crate) const CLOCK_APPLY_VERSION: u8 = 3;
-
-/// From this version on, a bucket keeps its used units when its quota changes. That can affect any
-/// entry, so all entries use this version once every member supports it.
-pub(crate) const UNITS_APPLY_VERSION: u8 = rules::UNITS.apply_version();
-
-/// From this version on, a refund accounts for the wall time steps since its charge. Any entry can
-/// be a step, so all entries use this version once every member supports it. It also adds late
-/// charges and a bound on write-offs.
-pub(crate) const WALL_TIME_STEPS_APPLY_VERSION: u8 = rules::WALL_TIME_STEPS.apply_version();
-
-/// From this version on, totals are kept as [`tollkeeper_engine::billing::totals`] describes,
-/// instead of as in release 0.3.0. Any entry can change a total, so all entries use this version
-/// once every member supports it.
-pub const BILLING_APPLY_VERSION: u8 = rules::BILLING.apply_version();
-
-/// From this version on, reservations create holds. No command shows that, so all entries use this
-/// version once every member supports it.
-pub const HOLDS_APPLY_VERSION: u8 = rules::HOLDS.apply_version();
-
-/// From this version on, billing follows the rules of data format 8, under which a correction is
-/// either applied or leaves a gap. No command shows that, so all entries use this version once every
-/// member supports it.
-pub const CORRECTIONS_APPLY_VERSION: u8 = rules::CORRECTIONS.apply_version();
-
-/// From this version on, a shorter `keep` takes effect after a grace period. Any entry can expire a
-/// total, so all entries use this version once every member supports it.
-pub const GRACE_PERIOD_APPLY_VERSION: u8 = rules::GRACE_PERIOD.apply_version();
-
-/// Required by a batch of operator changes.
-pub const CHANGE_BATCH_APPLY_VERSION: u8 = 6;
-
-/// Required by a stacked override, and by an override for a network. The encoded change does not
-/// show the latter, which depends on the policy, so the node that receives the request must check
-/// for it.
-pub const OVERRIDE_APPLY_VERSION: u8 = 7;
+/// A batch whose tag shows an earlier version has no caller-chosen idempotency keys.
+pub(crate) const IDEMPOTENCY_KEYS_APPLY_VERSION: u8 = 8;
 
 /// The tag of a batch that every version can apply.
 const FIRST_VERSION_TAG: u8 = 0;
@@ -219,7 +177,7 @@ fn newest_matching(matches: impl Fn(&Version) -> bool) -> u8 {
 }
 
 /// Returns the highest apply version that a node with this protocol version supports.
-pub fn apply_version_for_protocol(protocol: u16) -> u8 {
+pub(crate) fn apply_version_for_protocol(protocol: u16) -> u8 {
     newest_matching(|version| version.protocol <= protocol)
 }
 
@@ -237,7 +195,7 @@ pub fn apply_version_for_change(bytes: &[u8]) -> u8 {
 
 /// Returns the apply version that a policy in `language` needs. The result exceeds
 /// [`APPLY_VERSION_MAX`] if this build does not support the language.
-pub fn apply_version_for_language(language: u8) -> u8 {
+fn apply_version_for_language(language: u8) -> u8 {
     let oldest = VERSIONS.iter().find(|version| version.language >= language);
     oldest.map_or(APPLY_VERSION_MAX + 1, |version| version.apply_version)
 }
@@ -367,10 +325,7 @@ mod tests {
     /// Logs and running nodes have these numbers.
     #[test]
     fn released_numbers_stay() {
-        assert_eq!(
-            [2, 3, 4, 5, 6, 7, 8, 9, 10, 11].map(apply_version_for_protocol),
-            [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]
-        );
+        assert_eq!((PROTOCOL_MIN, apply_version_for_protocol(PROTOCOL_MIN)), (12, 11));
         for firsts in [[1, 129, 65, 33, 17, 9, 5], [3, 131, 67, 35, 19, 11, 7]] {
             assert_eq!(
                 firsts.map(|first| apply_version_for_change(&[first])),

@@ -81,12 +81,10 @@ pub const HELLO_BYTES_MAX: usize = 768;
 pub const NAME_BYTES_MAX: usize = 64;
 /// The maximum length of the text in a refusal or a failure.
 pub const TEXT_BYTES_MAX: usize = 512;
-/// The maximum size of a [peer request](crate::peer::Peers::request), and of its response before
-/// protocol 8.
+/// The maximum size of a [peer request](crate::peer::Peers::request).
 pub const REQUEST_BYTES_MAX: usize = 16 << 10;
 
-/// The maximum size of the response to a peer request that is new in protocol 8. Older nodes accept
-/// at most [`REQUEST_BYTES_MAX`].
+/// The maximum size of the response to a peer request.
 pub const LARGE_RESPONSE_BYTES_MAX: usize = 256 << 10;
 pub const LINK_BYTES_MAX: usize = 1 << 20;
 /// The maximum amount of snapshot data in one frame.

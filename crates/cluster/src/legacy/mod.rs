@@ -1,5 +1,3 @@
-//! Compatibility with data and peers from older releases.
+//! Support for data that older releases wrote.
 
 pub mod format_2;
-
-pub(crate) mod status;

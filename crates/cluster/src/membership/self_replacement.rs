@@ -25,7 +25,6 @@ use tokio::time::sleep_until;
 use tollkeeper_disk::InstanceIdentity;
 use tollkeeper_platform::logging;
 
-use crate::formats::versions::WALL_TIME_STEPS_APPLY_VERSION;
 use crate::membership::waiting::{ACCEPTED, encode_replacement, request_ticket};
 use crate::membership::{KEEPS_REMOVED_VOTERS, MembershipChanges, MembershipError};
 use crate::node::ClusterNode;
@@ -41,12 +40,6 @@ pub enum ReplacementError {
     /// This node is not the leader, or another membership change is in progress.
     #[error("only a leader whose last membership change is committed can assign a Raft node id")]
     MembershipUnstable,
-    /// The member might reject the node's certificate once the node has a new Raft node id.
-    #[error(
-        "node {0} may run an older version, which does not support stable node ids; upgrade it \
-         first"
-    )]
-    OutdatedMember(NodeId),
     #[error("no empty node with --self-replace responds at {0}")]
     NoTicket(String),
     /// The node did not confirm its new id, but may have adopted it.
@@ -67,15 +60,6 @@ pub async fn replace_empty_node(
     let _changing = leader.membership_lock.lock().await;
     let replacer =
         Replacer::if_stable(leader, identity).ok_or(ReplacementError::MembershipUnstable)?;
-    let is_older = |apply_version: Option<u8>| {
-        apply_version.map_or_else(
-            || !leader.supports_deferred_charges(),
-            |apply_version| apply_version < WALL_TIME_STEPS_APPLY_VERSION,
-        )
-    };
-    if let Some(node) = leader.find_member_by_version(is_older) {
-        return Err(ReplacementError::OutdatedMember(node));
-    }
 
     let node = replacer.next_node_id(stable_id);
     let address = member.peer.clone();

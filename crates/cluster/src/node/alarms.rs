@@ -87,7 +87,7 @@ impl NodeHealth<'_> {
             _ if files.damage_alarm(&*self.node.clocks).is_some() => Unfit::DamagedFile,
             Err(NotReady::NoLeader) => Unfit::NoLeader,
             Err(NotReady::NoLink(_)) => Unfit::CannotForward,
-            Err(NotReady::CatchingUp) => Unfit::CatchingUp,
+            Err(NotReady::CatchingUp | NotReady::OldVersion { .. }) => Unfit::CatchingUp,
             Err(NotReady::SlowLog) => Unfit::SlowLog,
             Err(NotReady::NotVoter) => Unfit::NotVoter,
             Ok(()) => return None,

@@ -4,7 +4,6 @@
 //! A larger state is hashed less often: every 30 monitor rounds below a million keys, every 90 at
 //! two million, and every 600 from 19 million.
 
-use tollkeeper_engine::rules;
 use tollkeeper_engine::state::State;
 
 use super::ClusterNode;
@@ -22,27 +21,11 @@ const SKIPPED_HASHES_MAX: u64 = 19;
 /// This many bytes of usage totals take about as long to hash as one key.
 const TOTALS_BYTES_PER_KEY: u64 = 256;
 
-/// The largest state that is hashed until all nodes are upgraded. Release 0.4.0 stops applying
-/// entries while it hashes.
-const CHECKSUM_KEYS_MAX: u64 = 200_000;
-
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "the state has {0} counters and keys, but at most {CHECKSUM_KEYS_MAX} are hashed until all nodes are upgraded"
-)]
-pub struct TooLargeToHash(u64);
-
 /// Requests a checksum. If this node is the leader, its next entry makes every node hash its
 /// state.
-pub fn request_checksum(node: &ClusterNode) -> Result<(), TooLargeToHash> {
-    let size = node.host.state().size();
-    if size > CHECKSUM_KEYS_MAX && node.host.state().rules_version() < rules::BACKGROUND_HASHING {
-        return Err(TooLargeToHash(size));
-    }
-
+pub fn request_checksum(node: &ClusterNode) {
     node.stats.due.request_checksum();
     node.proposals.wake.notify_one();
-    Ok(())
 }
 
 pub(super) fn rounds_per_checksum(state: &State) -> u64 {

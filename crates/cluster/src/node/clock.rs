@@ -12,9 +12,7 @@ use tokio::time::sleep;
 use tollkeeper_engine::time::{Now, SECOND};
 use tollkeeper_platform::clock::ClockCorrection;
 
-use crate::formats::versions::CLOCK_APPLY_VERSION;
 use crate::types::NotLeader;
-use crate::version_gate::OutdatedMember;
 
 use super::ClusterNode;
 
@@ -31,9 +29,6 @@ pub enum ClockRepairError {
     /// The leader cannot determine the correct time.
     #[error("the reachable nodes do not agree on the time; set their clocks first")]
     NoAgreement,
-    /// A member may not support the entry that sets the clock.
-    #[error(transparent)]
-    OutdatedMember(#[from] OutdatedMember),
     #[error("the clock was not set in time; run the command again")]
     TimedOut,
 }
@@ -64,14 +59,11 @@ impl ClusterClock<'_> {
     /// Windows that would then be in the future become the current windows, and keep their usage.
     pub async fn repair(&self) -> Result<(), ClockRepairError> {
         self.node.ensure_leader()?;
-        let Some((now, _)) = self.read().filter(|(_, correction)| correction.clocks_agree) else {
+        if !self.read().is_some_and(|(_, correction)| correction.clocks_agree) {
             return Err(ClockRepairError::NoAgreement);
-        };
+        }
         if self.is_in_sync() {
             return Ok(());
-        }
-        if now.window_offset.seconds == 0 {
-            self.node.require_apply_version(CLOCK_APPLY_VERSION)?;
         }
 
         self.node.stats.due.clock_repair.store(true, Ordering::Relaxed);

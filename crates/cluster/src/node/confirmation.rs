@@ -20,7 +20,7 @@ use crate::peer::Links;
 use crate::types::NodeId;
 
 use super::ClusterNode;
-use super::status::{NodeStatus, STATUS_REQUEST};
+use super::status::{FULL_STATUS_REQUEST, NodeStatus};
 
 /// The bounds on the timeout for a confirmation, which grows with the election timeout.
 const TIMEOUT_MIN: Duration = Duration::from_secs(2);
@@ -89,7 +89,7 @@ async fn poll_applied(
         if !running.links.is_up(node) {
             return false;
         }
-        let response = running.peers.request(node, Bytes::from_static(&[STATUS_REQUEST])).await;
+        let response = running.peers.request(node, Bytes::from_static(FULL_STATUS_REQUEST)).await;
         if let Some(status) = response.ok().and_then(|bytes| NodeStatus::decode(bytes, 0)) {
             *applied = status.applied;
         }

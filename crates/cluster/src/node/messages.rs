@@ -119,7 +119,7 @@ impl peer::PeerHandler for MessageHandler {
         match request.first() {
             Some(&STATUS_REQUEST) => {
                 NodeStatus::collect(&self.proposals, &self.stats, &*self.host, &*self.clocks)
-                    .encode(&request)
+                    .encode()
             }
             // Only nodes of this cluster can send requests, so this is a repeated invitation.
             Some(&INVITATION) => Bytes::from_static(b"ok"),

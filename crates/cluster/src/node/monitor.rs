@@ -181,7 +181,9 @@ impl Monitor {
             // expired counters. If there is no checksum entry, propose a fence, which carries only
             // a timestamp.
             let is_due = self.rounds.is_multiple_of(rounds_per_checksum(running.host.state()));
-            if !is_due || request_checksum(running).is_err() {
+            if is_due {
+                request_checksum(running);
+            } else {
                 running.stats.due.fence.store(true, Ordering::Relaxed);
                 running.proposals.wake.notify_one();
             }
@@ -244,7 +246,7 @@ async fn fetch_statuses(
     for voter in voters {
         let is_own = *voter == running.proposals.node();
         let status = if is_own { Some(running.status()) } else { statuses.get(voter).copied() };
-        reports.extend(status.and_then(|status| status.clock));
+        reports.extend(status.map(|status| status.clock));
     }
     running.stats.majority_clock().set_reports(reports, voters.len());
 

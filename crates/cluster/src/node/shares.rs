@@ -13,7 +13,6 @@ use tokio::time::{sleep, sleep_until, timeout};
 use tollkeeper_engine::shares::{
     QuotaShareHolder, SHARE_HOLDERS_MAX, ShareHolderId, ShareHolderStep, ShareRegistry,
 };
-use tollkeeper_engine::time::Timestamp;
 use tollkeeper_platform::logging;
 
 use crate::peer::Links;
@@ -23,10 +22,6 @@ use crate::timing::tick::{Tick, after};
 use crate::types::NodeId;
 
 use super::ClusterNode;
-
-/// If the cluster has no bound on write-offs, a node with this many recent write-offs does not
-/// register again. This slows the rate at which a crash loop consumes customers' quotas.
-const WRITE_OFFS_MAX: usize = 2;
 
 /// How often to check whether share holders have left.
 const LEAVE_INTERVAL: Duration = Duration::from_millis(2);
@@ -211,14 +206,9 @@ fn may_join(running: &ClusterNode) -> bool {
     let now = running.proposals.applied().now_at(running.clocks.raw()).unwrap_or_default().time;
     let registry = running.host.state().share_registry();
     let node = running.proposals.node();
-    let count_for = running.proposals.tuning().write_offs_count_for;
-    let is_recent =
-        |(lost_node, at): &&(u64, Timestamp)| *lost_node == node && now.since(*at) < count_for;
-    let has_bound = || running.host.state().outstanding_shares().bound().is_some();
 
     registry.holders().len() < SHARE_HOLDERS_MAX
         && registry.holders().iter().all(|share_holder| share_holder.node != node)
-        && (has_bound() || registry.losses().iter().filter(is_recent).count() < WRITE_OFFS_MAX)
         && !registry.is_dismissed(now)
 }
 

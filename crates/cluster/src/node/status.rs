@@ -16,9 +16,6 @@ use crate::unfit::Unfit;
 /// A node's report about itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// How far the node's system clock is ahead of cluster time, which is the time that leaders
-    /// write into entries.
-    pub ahead_nanos: u64,
     /// The index of the last applied entry.
     pub applied: u64,
     /// The log index at which `hash` was computed, or 0 if there is no hash yet.
@@ -29,19 +26,18 @@ pub struct NodeStatus {
     /// The leader's term if the node has detected that the leader's clock runs fast, and
     /// otherwise 0.
     pub fast_clock_term: u64,
-    /// The node's clock readings. Older releases send neither this nor the following fields.
-    pub clock: Option<ClockReport>,
+    pub clock: ClockReport,
     /// Whether the node is connected to a majority and has capacity in its log.
     pub can_lead: bool,
     /// Whether the node receives heartbeats from a leader, but cannot forward requests to it.
     pub cannot_forward: bool,
     /// Whether the node sends early replies while it is the leader.
     pub replies_early: bool,
-    /// A random number chosen at startup. 0 for older releases.
+    /// A random number chosen at startup.
     pub incarnation: u64,
-    /// The index of a committed entry that the node has on disk. 0 for older releases.
+    /// The index of a committed entry that the node has on disk.
     pub durable_index: u64,
-    /// The node's leader priority. Releases up to 0.5.0 send neither this nor the following fields.
+    /// The node's leader priority.
     pub priority: u8,
     /// How many voters the node is connected to, including itself.
     pub linked_voters: u64,
@@ -63,8 +59,7 @@ pub struct NodeStatus {
 /// The first byte of a status request.
 pub(crate) const STATUS_REQUEST: u8 = 1;
 
-/// A request for all fields. Older releases send only the first byte, and accept only the first six
-/// words.
+/// A status request. Without the second byte, a node with peer protocol 12 omits most fields.
 pub(super) const FULL_STATUS_REQUEST: &[u8] = &[STATUS_REQUEST, 1];
 
 /// The first byte of an invitation to join a cluster. It is followed by the cluster's id and seed.
@@ -72,6 +67,9 @@ pub(crate) const INVITATION: u8 = 2;
 
 /// The first byte of a request that announces a [`PrioritySuspension`].
 pub(super) const SUSPENSION: u8 = 6;
+
+/// The size of an encoded status.
+const STATUS_BYTES: usize = 27 * size_of::<u64>();
 
 // The bits of the flags word.
 const CAN_LEAD: u64 = 1;
@@ -134,8 +132,6 @@ impl NodeStatus {
     ) -> Self {
         let applied = proposals.applied();
         let reading = clocks.read();
-        let passed = reading.raw.saturating_sub(applied.raw);
-        let time = applied.now.time.as_nanos().saturating_add(passed);
         let Checksum { index: hashed_at, hash } = stats.report.checksum().unwrap_or_default();
 
         let extrapolated =
@@ -143,17 +139,12 @@ impl NodeStatus {
         let extrapolated = extrapolated.map(|now| now.aligned().as_nanos());
 
         Self {
-            ahead_nanos: reading.wall.saturating_sub(time),
             applied: applied.log_id.map_or(0, |log_id| log_id.index),
             hashed_at,
             hash,
             keys: host.state().table().keys(),
             fast_clock_term: stats.report.fast_clock_term(),
-            clock: Some(ClockReport {
-                system: reading.wall,
-                extrapolated,
-                received_at_raw: reading.raw,
-            }),
+            clock: ClockReport { system: reading.wall, extrapolated, received_at_raw: reading.raw },
             can_lead: stats.report.can_lead.load(Ordering::Relaxed),
             cannot_forward: stats.report.cannot_forward.load(Ordering::Relaxed),
             replies_early: stats.report.replies_early.load(Ordering::Relaxed),
@@ -171,86 +162,82 @@ impl NodeStatus {
         }
     }
 
-    /// Encodes the response to `request`, in the short or the full format.
-    pub(super) fn encode(&self, request: &[u8]) -> Bytes {
+    pub(super) fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
-        let Self { ahead_nanos, applied, hashed_at, hash, keys, fast_clock_term, .. } = *self;
-        for word in [ahead_nanos, applied, hashed_at, hash, keys, fast_clock_term] {
+        let can_lead = if self.can_lead { CAN_LEAD } else { 0 };
+        let cannot_forward = if self.cannot_forward { CANNOT_FORWARD } else { 0 };
+        let replies_early = if self.replies_early { REPLIES_EARLY } else { 0 };
+        for word in [
+            0, // Unused.
+            self.applied,
+            self.hashed_at,
+            self.hash,
+            self.keys,
+            self.fast_clock_term,
+            self.clock.system,
+            self.clock.extrapolated.unwrap_or_default(),
+            can_lead | cannot_forward | replies_early,
+            self.incarnation,
+            self.durable_index,
+            self.priority.into(),
+            self.linked_voters,
+            self.raw,
+        ] {
             out.put_u64_le(word);
         }
-
-        if let Some(clock) = self.clock.filter(|_| request.starts_with(FULL_STATUS_REQUEST)) {
-            out.put_u64_le(clock.system);
-            out.put_u64_le(clock.extrapolated.unwrap_or_default());
-            let can_lead = if self.can_lead { CAN_LEAD } else { 0 };
-            let cannot_forward = if self.cannot_forward { CANNOT_FORWARD } else { 0 };
-            let replies_early = if self.replies_early { REPLIES_EARLY } else { 0 };
-            out.put_u64_le(can_lead | cannot_forward | replies_early);
-            out.put_u64_le(self.incarnation);
-            out.put_u64_le(self.durable_index);
-            out.put_u64_le(self.priority.into());
-            out.put_u64_le(self.linked_voters);
-            out.put_u64_le(self.raw);
-            encode_suspension(self.suspension, &mut out);
-            out.put_u64_le(Unfit::to_word(self.fault));
-            out.put_u64_le(self.priorities_digest);
-            encode_pending_transfer(self.pending_transfer, &mut out);
-            encode_address(self.admin, &mut out);
-            out.put_u64_le(self.flushed_until.into());
-        }
+        encode_suspension(self.suspension, &mut out);
+        out.put_u64_le(Unfit::to_word(self.fault));
+        out.put_u64_le(self.priorities_digest);
+        encode_pending_transfer(self.pending_transfer, &mut out);
+        encode_address(self.admin, &mut out);
+        out.put_u64_le(self.flushed_until.into());
         out.freeze()
     }
 
     /// Decodes a status that was received at `received_at_raw` on this node's raw clock. Trailing
     /// bytes are ignored, so that later releases can add fields.
     pub(super) fn decode(mut bytes: Bytes, received_at_raw: u64) -> Option<Self> {
-        let mut next_word = || bytes.try_get_u64_le().ok();
-        let mut status = Self {
-            ahead_nanos: next_word()?,
-            applied: next_word()?,
-            hashed_at: next_word()?,
-            hash: next_word()?,
-            keys: next_word()?,
-            fast_clock_term: next_word()?,
-            ..Self::default()
-        };
-
-        // Older releases omit some or all of the remaining words.
-        let system = next_word();
-        let extrapolated = next_word().filter(|at| *at > 0);
-        status.clock = system.map(|system| ClockReport { system, extrapolated, received_at_raw });
-
-        let flags = next_word().unwrap_or_default();
-        status.can_lead = flags & CAN_LEAD != 0;
-        status.cannot_forward = flags & CANNOT_FORWARD != 0;
-
-        status.replies_early = flags & REPLIES_EARLY != 0;
-        status.incarnation = next_word().unwrap_or_default();
-        status.durable_index = next_word().unwrap_or_default();
-
-        status.priority = next_word().unwrap_or_default().try_into().unwrap_or(u8::MAX);
-        status.linked_voters = next_word().unwrap_or_default();
-        status.raw = next_word().unwrap_or_default();
-        status.suspension = decode_suspension(&mut bytes).unwrap_or_default();
-        status.fault = bytes.try_get_u64_le().ok().and_then(Unfit::from_word);
-        status.priorities_digest = bytes.try_get_u64_le().unwrap_or_default();
-        status.pending_transfer = decode_pending_transfer(&mut bytes);
-        status.admin = decode_address(&mut bytes);
-        let flushed_until = bytes.try_get_u64_le().unwrap_or_default();
-        status.flushed_until = flushed_until.try_into().unwrap_or_default();
-        Some(status)
+        if bytes.len() < STATUS_BYTES {
+            return None;
+        }
+        let [_, applied, hashed_at, hash, keys, fast_clock_term] = read_words(&mut bytes);
+        let [system, extrapolated, flags, incarnation, durable_index] = read_words(&mut bytes);
+        let [priority, linked_voters, raw] = read_words(&mut bytes);
+        let extrapolated = (extrapolated > 0).then_some(extrapolated);
+        Some(Self {
+            applied,
+            hashed_at,
+            hash,
+            keys,
+            fast_clock_term,
+            clock: ClockReport { system, extrapolated, received_at_raw },
+            can_lead: flags & CAN_LEAD != 0,
+            cannot_forward: flags & CANNOT_FORWARD != 0,
+            replies_early: flags & REPLIES_EARLY != 0,
+            incarnation,
+            durable_index,
+            priority: priority.try_into().unwrap_or(u8::MAX),
+            linked_voters,
+            raw,
+            suspension: decode_suspension(&mut bytes)?,
+            fault: Unfit::from_word(bytes.get_u64_le()),
+            priorities_digest: bytes.get_u64_le(),
+            pending_transfer: decode_pending_transfer(&mut bytes),
+            admin: decode_address(&mut bytes),
+            flushed_until: bytes.get_u64_le().try_into().unwrap_or_default(),
+        })
     }
 
-    /// Returns how far this node's system clock is ahead of `other`'s, or 0 if either is unknown.
+    /// Returns how far this node's system clock is ahead of `other`'s.
     pub fn seconds_ahead_of(&self, other: &Self) -> f64 {
         let offset =
             |clock: ClockReport| i128::from(clock.system) - i128::from(clock.received_at_raw);
-        let nanos = self
-            .clock
-            .zip(other.clock)
-            .map(|(local_clock, other)| offset(local_clock) - offset(other));
-        nanos.unwrap_or_default() as f64 / 1e9
+        (offset(self.clock) - offset(other.clock)) as f64 / 1e9
     }
+}
+
+fn read_words<const N: usize>(bytes: &mut Bytes) -> [u64; N] {
+    core::array::from_fn(|_| bytes.get_u64_le())
 }
 
 #[cfg(test)]
@@ -258,20 +245,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_status_of_release_0_5_0_has_no_priority() {
-        const BYTES_IN_0_5_0: usize = 88;
-        let old = NodeStatus {
-            clock: Some(ClockReport { system: 1, extrapolated: None, received_at_raw: 9 }),
+    fn a_status_decodes_only_if_it_is_complete() {
+        let status = NodeStatus {
+            clock: ClockReport { system: 1, extrapolated: None, received_at_raw: 9 },
             can_lead: true,
             durable_index: 2,
-            ..NodeStatus::default()
-        };
-        let suspension = PrioritySuspension { version: 6, remaining_nanos: 7 };
-        let new = NodeStatus {
             priority: 3,
             linked_voters: 4,
             raw: 5,
-            suspension,
+            suspension: PrioritySuspension { version: 6, remaining_nanos: 7 },
             fault: Some(Unfit::DiskLow),
             priorities_digest: 8,
             admin: Some(([10, 0, 0, 1], 7442).into()),
@@ -283,10 +265,12 @@ mod tests {
                 remaining_seconds: 12,
             }),
             flushed_until: 8,
-            ..old
+            ..NodeStatus::default()
         };
-        let bytes = new.encode(FULL_STATUS_REQUEST);
-        assert_eq!(NodeStatus::decode(bytes.slice(..BYTES_IN_0_5_0), 9), Some(old));
-        assert_eq!(NodeStatus::decode(bytes, 9), Some(new));
+        let bytes = status.encode();
+        for length in 0..bytes.len() {
+            assert_eq!(NodeStatus::decode(bytes.slice(..length), 9), None, "{length}");
+        }
+        assert_eq!(NodeStatus::decode(bytes, 9), Some(status));
     }
 }

@@ -5,9 +5,9 @@
 //! 2. The acceptor replies with a *welcome*, or with a *refusal* if anything does not match. The
 //!    dialer may not belong to the cluster, so most reasons appear only in the acceptor's log. A
 //!    node whose release does not support the log's active apply version is refused too.
-//! 3. If the protocol version supports it, each end sends an *introduction*: its incarnation, its
-//!    last log index, and what it remembers about the other end. The introductions reveal a node
-//!    that has lost data or is a duplicate (see `incarnations`).
+//! 3. Each end sends an *introduction*: its incarnation, its last log index, and what it remembers
+//!    about the other end. The introductions reveal a node that has lost data or is a duplicate
+//!    (see `incarnations`).
 //!
 //! A node is *waiting* while it has no data and has not joined a cluster.
 
@@ -21,9 +21,7 @@ use tokio::sync::watch;
 use tollkeeper_platform::logging;
 use tollkeeper_platform::tls::explain;
 
-use crate::formats::versions::{
-    INTRODUCTION_PROTOCOL, PROTOCOL_MAX, PROTOCOL_MIN, apply_version_for_protocol,
-};
+use crate::formats::versions::{PROTOCOL_MAX, PROTOCOL_MIN, apply_version_for_protocol};
 use crate::formats::wire::{
     self, FrameKind, HandshakeRefusal, Hello, Introduction, Purpose, RefusalReason, UsedBy, Welcome,
 };
@@ -234,11 +232,9 @@ async fn client_handshake(
     connection.cluster = hello.cluster;
     check_apply_version(environment, node, connection.version).map_err(io::Error::other)?;
 
-    if connection.version >= INTRODUCTION_PROTOCOL {
-        let peer_intro = read_introduction(&mut connection).await?;
-        let local_intro = send_introduction(&mut connection, environment, about).await?;
-        verify_introductions(environment, node, &local_intro, &peer_intro, None)?;
-    }
+    let peer_intro = read_introduction(&mut connection).await?;
+    let local_intro = send_introduction(&mut connection, environment, about).await?;
+    verify_introductions(environment, node, &local_intro, &peer_intro, None)?;
     Ok(connection)
 }
 
@@ -268,8 +264,6 @@ async fn send_introduction(
     environment: &Environment,
     about: Introduction,
 ) -> io::Result<Introduction> {
-    debug_assert!(connection.version >= INTRODUCTION_PROTOCOL, "the peer expects an introduction");
-
     let incarnation = environment.local.incarnation;
     let last_index = environment.handler.last_index();
     let local_intro = Introduction { incarnation, last_index, ..about };
@@ -336,18 +330,16 @@ pub(super) async fn accept(
             connection.encode_frame(|out| wire::put_welcome(&welcome, out))?;
             connection.version = version;
             connection.cluster = hello.cluster;
-            if version >= INTRODUCTION_PROTOCOL {
-                let about = environment.incarnations.introduction_for(hello.from);
-                let local_intro = send_introduction(connection, environment, about).await?;
-                let peer_intro = read_introduction(connection).await?;
-                verify_introductions(
-                    environment,
-                    hello.from,
-                    &local_intro,
-                    &peer_intro,
-                    Some(address),
-                )?;
-            }
+            let about = environment.incarnations.introduction_for(hello.from);
+            let local_intro = send_introduction(connection, environment, about).await?;
+            let peer_intro = read_introduction(connection).await?;
+            verify_introductions(
+                environment,
+                hello.from,
+                &local_intro,
+                &peer_intro,
+                Some(address),
+            )?;
             connection.flush().await.map(|()| hello)
         }
         Err(refusal) => {

@@ -19,7 +19,6 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tollkeeper_platform::logging;
 
-use crate::formats::versions::DIAL_BACK_PROTOCOL;
 use crate::formats::wire::{self, FrameKind, HandshakeRefusal, Purpose, SnapshotBegin, UsedBy};
 use crate::types::{NodeId, SnapshotFile, TypeConfig};
 
@@ -379,9 +378,7 @@ where
         let link = LinkConnection::new(&self.environment, peer, LinkDirection::In);
         link.notify_up();
 
-        let calls_back = connection.version >= DIAL_BACK_PROTOCOL;
-        let mut connect_requests =
-            calls_back.then(|| self.environment.dial_backs.register_link(peer));
+        let mut connect_requests = self.environment.dial_backs.register_link(peer);
         let mut handler_ready: Option<BoxFuture<'static, ()>> = None;
 
         loop {
@@ -401,7 +398,7 @@ where
                     }
                 }
                 () = wait => handler_ready = None,
-                Some(purpose) = async { connect_requests.as_mut()?.recv().await } => {
+                Some(purpose) = connect_requests.recv() => {
                     connection.encode_frame(|out| wire::put_dial_back(purpose, out))?;
                 }
                 // Nothing is read while the handler is busy, so silence does not mean that the peer

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use tollkeeper_engine::time::{Nanos, Now};
+use tollkeeper_engine::time::Now;
 use tollkeeper_redis::Thresholds;
 
 /// Thresholds for batching, yielding, log retention, quota shares and leader placement.
@@ -28,8 +28,6 @@ pub struct Tuning {
     pub log_entries_kept: u64,
     /// The lease of a share holder, at the default election timeout.
     pub lease: Duration,
-    /// How long a write-off counts against a node that wants to hold shares again.
-    pub write_offs_count_for: Nanos,
     /// Returns whether to apply the entry with the given time as if another thread had locked the
     /// journals.
     pub simulate_contention: fn(Now) -> bool,
@@ -49,7 +47,6 @@ impl Tuning {
         slice_bytes_max: 64 << 10,
         log_entries_kept: 20_000,
         lease: Duration::from_secs(1),
-        write_offs_count_for: Nanos::from_secs(60),
         simulate_contention: |_| false,
         redis: Thresholds::DEFAULT,
         leader_probation: Duration::from_secs(5),

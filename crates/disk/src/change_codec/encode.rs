@@ -16,7 +16,6 @@ use tollkeeper_policy::{
 };
 
 use crate::chunks::{CHUNK_BYTES, LazyChunks, Sink};
-use crate::format::Format;
 
 use super::{KIND_BYTES, kind};
 
@@ -45,12 +44,8 @@ fn put_with_kind(out: &mut Vec<u8>, put: impl FnOnce(&mut Vec<u8>) -> u16) {
 }
 
 /// Encodes all overrides, identities and principals as the framed changes that recreate them.
-///
-/// No batch is used, so the output requires a [`Format`] above 3 only if the records themselves do.
 pub fn encode_records(records: OperatorRecords) -> LazyChunks {
-    let for_format = records.clone();
-    let lazy_chunks = LazyChunks::new(move |sink| write_records(&records, sink));
-    lazy_chunks.with_format(move || Format::for_records(&for_format))
+    LazyChunks::new(move |sink| write_records(&records, sink)).into_records()
 }
 
 fn write_records(records: &OperatorRecords, sink: Sink<'_>) -> io::Result<()> {

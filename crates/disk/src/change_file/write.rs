@@ -6,7 +6,6 @@ use std::sync::Arc;
 use tollkeeper_engine::codec::ByteWriter;
 
 use crate::change_codec::{CHANGE_BYTES_MAX, put_change};
-use crate::format::Format;
 use crate::instance::InstanceFile;
 use crate::storage::{File, Storage};
 
@@ -88,7 +87,6 @@ impl ChangeFile {
         };
 
         for record in records {
-            self.instance.raise_format(Format::for_change(&record.change))?;
             open.put(record)?;
         }
         open.sync()?;
@@ -138,10 +136,10 @@ impl ChangeFile {
         meta: ChangeMeta,
         records: impl Iterator<Item = ChangeRecord>,
     ) -> io::Result<OpenFile> {
+        self.instance.raise_format()?;
         let mut open =
             OpenFile::new(self.storage.create(TEMP_FILE_NAME)?, self.instance.identity().id);
         for record in records {
-            self.instance.raise_format(Format::for_change(&record.change))?;
             open.put(&record)?;
         }
 

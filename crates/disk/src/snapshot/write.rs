@@ -1,8 +1,7 @@
 //! Writes a [`Capture`] of the state to a snapshot file while requests continue.
 //!
 //! The writer must not starve requests of CPU, so it walks a few thousand table slots at a time and
-//! calls `pace` in between. It also determines the oldest [`Format`] that can represent what it
-//! wrote.
+//! calls `pace` in between.
 
 use std::io;
 use std::sync::Arc;
@@ -12,7 +11,6 @@ use tollkeeper_engine::billing::credits::SavedCredits;
 use tollkeeper_engine::billing::holds::SavedHolds;
 use tollkeeper_engine::billing::totals::{SavedTotals, sorted};
 use tollkeeper_engine::codec::ByteWriter;
-use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::reservation::SavedReservations;
 use tollkeeper_engine::session::{SavedIdempotencyKeys, SavedSession};
 use tollkeeper_engine::state::{Capture, SavedParts};
@@ -22,7 +20,6 @@ use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
 use tollkeeper_platform::clock::SystemClock;
 
 use crate::chunks::LazyChunks;
-use crate::format::Format;
 use crate::instance::InstanceIdentity;
 use crate::layout::{
     Damage, LastApplied, LimitName, SECTION_BYTES, SectionKind, SnapshotCounts, SnapshotHeader,
@@ -110,30 +107,24 @@ pub(crate) fn write(
 
     out.put_all(SectionKind::Limits, &limits, pace, |out, limit| put_limit(out, limit).into())?;
 
-    // The snapshot needs the highest format that any of its records needs. Format 3 is the minimum.
-    let mut format = Format::Three;
-    out.put_each(SectionKind::Windows, snapshot.windows(), pace, |out, window| {
-        format = format.max(Format::for_window(window.get()));
-        put_window(out, window);
-    })?;
-    format = format.max(out.put_sessions(&saved.sessions, pace)?);
-    format = format.max(out.put_reservations(&saved.reservations, pace)?);
-    format = format.max(out.put_holds(&saved, pace)?);
-    format = format.max(out.put_share_holders_and_wall_time_steps(&saved, pace)?);
+    out.put_each(SectionKind::Windows, snapshot.windows(), pace, put_window)?;
+    out.put_sessions(&saved.sessions, pace)?;
+    out.put_reservations(&saved.reservations, pace)?;
+    out.put_holds(&saved, pace)?;
+    out.put_share_holders_and_wall_time_steps(&saved, pace)?;
 
-    format = format.max(out.put_counters(&mut snapshot, pace)?);
+    out.put_counters(&mut snapshot, pace)?;
     let pre_images = snapshot.changes();
     drop(snapshot);
 
-    format = format.max(out.put_totals(saved.totals, pace)?);
-    format = format.max(out.put_credits(saved.credits, &limits, pace)?);
-    format = format.max(out.put_idempotency_keys(saved.idempotency_keys, pace)?);
-    format = format.max(out.put_redis_keys(&saved.store, now.time, pace)?);
+    out.put_totals(saved.totals, pace)?;
+    out.put_credits(saved.credits, pace)?;
+    out.put_idempotency_keys(saved.idempotency_keys, pace)?;
+    out.put_redis_keys(&saved.store, now.time, pace)?;
 
-    let (cluster, format) = cluster.with_format_trailer(format);
-    out.put_chunks(SectionKind::Cluster, &cluster, pace)?;
+    out.put_chunks(SectionKind::Cluster, &cluster.with_format_trailer(), pace)?;
     let counts = out.finish()?;
-    Ok(WrittenSnapshot { format, counts, pre_images })
+    Ok(WrittenSnapshot { counts, pre_images })
 }
 
 /// Returns a function to call between steps. It sleeps about as long as the last step took, so that
@@ -149,27 +140,23 @@ pub fn pacer() -> impl FnMut() {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WrittenSnapshot {
-    /// The oldest data format that can represent the snapshot.
-    pub format: Format,
     pub counts: SnapshotCounts,
     /// How many counters had their old state saved because they changed during the snapshot.
     pub pre_images: u64,
 }
 
-// Each method writes one part of the state, and returns the oldest format that can represent it.
+// Each method writes one part of the state.
 impl SectionWriter {
     fn put_sessions(
         &mut self,
         sessions: &[SavedSession],
         pace: &mut dyn FnMut(),
-    ) -> io::Result<Format> {
+    ) -> io::Result<()> {
         self.put_each(SectionKind::Sessions, sessions, pace, put_session)?;
         self.put_all(SectionKind::SessionPermits, sessions, pace, put_session_permits)?;
 
-        let mut format = Format::Three;
         let with_payers = sessions.iter().filter(|session| !session.payers.is_empty());
         self.put_each(SectionKind::SessionPayers, with_payers, pace, |out, session| {
-            format = Format::Five;
             out.write_u64(session.id);
             out.extend(session.payers.iter().flat_map(|payers| payers.0.to_le_bytes()));
         })?;
@@ -182,12 +169,10 @@ impl SectionWriter {
             retroactive_charged,
             pace,
             |out, (name, charged_past_uses)| {
-                format = Format::Seven;
                 out.write_u64(name);
                 out.write_u64s(charged_past_uses);
             },
-        )?;
-        Ok(format)
+        )
     }
 
     /// Writes the reservations that have no holds.
@@ -195,70 +180,50 @@ impl SectionWriter {
         &mut self,
         reservations: &SavedReservations,
         pace: &mut dyn FnMut(),
-    ) -> io::Result<Format> {
-        let mut format = Format::Three;
+    ) -> io::Result<()> {
         let charged = reservations.iter().filter(|reservation| !reservation.has_holds());
         self.put_each(SectionKind::Reservations, charged, pace, |out, reservation| {
-            format = format.max(Format::four_if(reservation.has_long_period()));
-            if reservation.has_weights() || reservation.has_payments() {
-                format = format.max(Format::Six);
-            }
             reservation.write(out);
-        })?;
-        Ok(format)
+        })
     }
 
     /// Writes the holds and the reservations that have them.
-    fn put_holds(&mut self, saved: &SavedParts, pace: &mut dyn FnMut()) -> io::Result<Format> {
-        let mut format = Format::Three;
+    fn put_holds(&mut self, saved: &SavedParts, pace: &mut dyn FnMut()) -> io::Result<()> {
         let holding = saved.reservations.iter().filter(|reservation| reservation.has_holds());
         self.put_each(SectionKind::HoldReservations, holding, pace, |out, reservation| {
-            format = Format::Seven;
             reservation.write(out);
         })?;
         self.put_each(SectionKind::Holds, saved.holds.iter(), pace, |out, (customer, holds)| {
             SavedHolds::encode(customer, holds, out);
-        })?;
-        Ok(format)
+        })
     }
 
     fn put_share_holders_and_wall_time_steps(
         &mut self,
         saved: &SavedParts,
         pace: &mut dyn FnMut(),
-    ) -> io::Result<Format> {
-        let mut format = Format::Three;
+    ) -> io::Result<()> {
         self.put_each(SectionKind::ShareHolders, saved.registry.to_words(), pace, |out, words| {
-            format = format.max(Format::Four);
             out.write_u64s(&words);
         })?;
-        self.put_each(
-            SectionKind::WallTimeSteps,
-            saved.wall_time_steps.all(),
-            pace,
-            |out, step| {
-                format = format.max(Format::Five);
-                out.write_u64s(&[step.at.as_nanos(), step.size.get()]);
-            },
-        )?;
-        Ok(format)
+        self.put_each(SectionKind::WallTimeSteps, saved.wall_time_steps.all(), pace, |out, step| {
+            out.write_u64s(&[step.at.as_nanos(), step.size.get()]);
+        })
     }
 
     fn put_counters(
         &mut self,
         snapshot: &mut Snapshot<Arc<Table>>,
         pace: &mut dyn FnMut(),
-    ) -> Result<Format, WriteError> {
-        let mut format = Format::Three;
+    ) -> Result<(), WriteError> {
         let mut counters = CounterRecords::default();
         loop {
             let progress = snapshot.walk(SLOTS_PER_STEP, |found_in, counter| {
-                format = format.max(Format::for_counter(counter));
                 counters.add(found_in, counter);
             })?;
             if progress == WalkProgress::Complete {
                 counters.flush(0, self)?;
-                return Ok(format);
+                return Ok(());
             }
 
             counters.flush(SECTION_BYTES, self)?;
@@ -272,26 +237,23 @@ impl SectionWriter {
         store: &Store,
         now: Timestamp,
         pace: &mut dyn FnMut(),
-    ) -> io::Result<Format> {
-        let mut format = Format::Three;
+    ) -> io::Result<()> {
         self.put_each(SectionKind::RedisKeys, store.live(now), pace, |out, entry| {
-            format = format.max(Format::four_if(!entry.is_legacy()));
             entry.encode(out);
         })?;
 
         let serial = store.serials().applied;
         if serial > 0 {
-            format = format.max(Format::Four);
             self.put_each(SectionKind::RedisSerial, [serial], pace, |out, serial| {
                 out.write_u64(serial)
             })?;
         }
-        Ok(format)
+        Ok(())
     }
 
-    fn put_totals(&mut self, totals: SavedTotals, pace: &mut dyn FnMut()) -> io::Result<Format> {
+    fn put_totals(&mut self, totals: SavedTotals, pace: &mut dyn FnMut()) -> io::Result<()> {
         if totals.series.is_empty() {
-            return Ok(Format::Three);
+            return Ok(());
         }
 
         self.put_each(
@@ -309,29 +271,16 @@ impl SectionWriter {
 
         let head = Some(&totals).filter(|totals| totals.has_extensions());
         let pages = totals.pages.values();
-        let mut customers =
-            pages.flat_map(|page| sorted(page, |_, customer| customer.has_extensions())).peekable();
-        let has_unlisted = totals.series.values().any(|series| !series.is_listed());
-        let mut format = if totals.has_gap_of_format_7() {
-            Format::Seven
-        } else if head.is_some() || has_unlisted || customers.peek().is_some() {
-            Format::Six
-        } else {
-            Format::Five
-        };
-
+        let customers =
+            pages.flat_map(|page| sorted(page, |_, customer| customer.has_extensions()));
         self.put_each(SectionKind::LimitGaps, head, pace, |out, head| head.encode_extensions(out))?;
         self.put_each(SectionKind::CustomerGaps, customers, pace, |out, (key, customer)| {
-            if customer.has_gap_of_format_7() {
-                format = Format::Seven;
-            }
             customer.encode_extensions(key, out);
         })?;
 
         let pages = totals.pages.values();
         let customers = pages.flat_map(|page| sorted(page, |_, customer| customer.has_origins()));
         self.put_each(SectionKind::UnitOrigins, customers, pace, |out, (key, customer)| {
-            format = Format::Seven;
             customer.encode_origins(key, out);
         })?;
         self.put_each(
@@ -339,47 +288,32 @@ impl SectionWriter {
             totals.sync_states.iter(),
             pace,
             |out, (node, sync_state)| {
-                let needed =
-                    if sync_state.needs_format_8() { Format::Eight } else { Format::Seven };
-                format = format.max(needed);
                 sync_state.encode(*node, out);
             },
-        )?;
-        Ok(format)
+        )
     }
 
-    fn put_credits(
-        &mut self,
-        credits: SavedCredits,
-        limits: &[LimitName],
-        pace: &mut dyn FnMut(),
-    ) -> io::Result<Format> {
+    fn put_credits(&mut self, credits: SavedCredits, pace: &mut dyn FnMut()) -> io::Result<()> {
         self.put_each(SectionKind::Balances, credits.iter(), pace, |out, (key, balance)| {
             balance.encode(key, out);
         })?;
-        let has_prepaid = limits.iter().any(|limit| limit.kind == Kind::Prepaid);
-        let mut format =
-            if has_prepaid || !credits.is_empty() { Format::Six } else { Format::Three };
 
         let with_ages = credits.iter().filter(|(_, balance)| balance.has_ages());
         self.put_each(SectionKind::GrantAges, with_ages, pace, |out, (key, balance)| {
-            format = Format::Seven;
             balance.encode_ages(key, out);
         })?;
 
         let with_parts = credits.iter().filter(|(_, balance)| balance.has_revoked_parts());
         self.put_each(SectionKind::PartialRevocations, with_parts, pace, |out, (key, balance)| {
-            format = Format::Seven;
             balance.encode_revoked_parts(key, out);
-        })?;
-        Ok(format)
+        })
     }
 
     fn put_idempotency_keys(
         &mut self,
         ids: SavedIdempotencyKeys,
         pace: &mut dyn FnMut(),
-    ) -> io::Result<Format> {
+    ) -> io::Result<()> {
         self.put_each(SectionKind::IdempotencyKeys, ids.encoders(), pace, |out, encode| {
             encode(out)
         })?;
@@ -390,7 +324,6 @@ impl SectionWriter {
             |out, (owner, at)| {
                 out.write_u64s(&[(*owner).into(), at.as_nanos()]);
             },
-        )?;
-        Ok(if ids == SavedIdempotencyKeys::default() { Format::Three } else { Format::Six })
+        )
     }
 }

@@ -11,7 +11,6 @@ use core::num::NonZeroU32;
 use crate::batch::{CommandBatch, Operands};
 use crate::billing::payment::{mark_as_correction, refund_groups};
 use crate::billing::totals::{Gap, GapCause, Span, Window};
-use crate::billing::totals_store::Totals;
 use crate::charge::{Amend, Charge};
 use crate::command::Command;
 use crate::numbering::{LimitIdEpoch, LimitNumbering};
@@ -76,13 +75,10 @@ impl Correction {
         })
     }
 
-    /// Appends exactly one command to `batch`, in a form that the active rules of `totals` support.
-    pub fn push_to(&self, batch: &mut CommandBatch, totals: &Totals) {
+    /// Appends exactly one command to `batch`.
+    pub fn push_to(&self, batch: &mut CommandBatch) {
         let charges: Vec<Charge> = match self {
-            Self::Charge(admission, _) if totals.rules_version() < rules::LATE_CHAINS => {
-                admission.charges.iter().map(|charge| charge.without_chain()).collect()
-            }
-            Self::Charge(admission, _) if totals.rules_version() >= rules::EARLY_REFUNDS => {
+            Self::Charge(admission, _) => {
                 [&admission.all_charges()[..], &admission.skipped_links].concat()
             }
             Self::Cancel { .. } => Vec::new(),
@@ -95,16 +91,11 @@ impl Correction {
                 (Command::Amend { charges: count, amend: Amend::Late(at.into()), id }, None)
             }
             Self::Refund { charged_at, span, .. } => {
-                let window = if totals.rules_version() >= rules::CORRECTION_TIMES {
-                    charges.iter().find_map(|charge| Window::at(charge, span.to))
-                } else {
-                    None
-                };
+                let window = charges.iter().find_map(|charge| Window::at(charge, span.to));
                 let units = charges.first().map_or(0, |charge| charge.cost);
                 let charged_second =
                     window.and_then(|window| NonZeroU32::new(span.clamp_to(window).to));
-                let amend =
-                    Amend::correction(units, charged_at, charged_second, totals.rules_version());
+                let amend = Amend::correction(units, charged_at, charged_second, rules::LATEST);
                 (Command::Amend { charges: count, amend, id: None }, None)
             }
             Self::Revoke { id, is_replay, .. } => {
@@ -350,18 +341,13 @@ impl CorrectionQueue {
     }
 
     /// Removes corrections until their commands and charges number at least `parts_max`. Deferred
-    /// charges come last, and only if `may_charge`.
-    pub(super) fn drain_up_to(&mut self, parts_max: usize, may_charge: bool) -> Vec<Correction> {
+    /// charges come last.
+    pub(super) fn drain_up_to(&mut self, parts_max: usize) -> Vec<Correction> {
         let mut drained = Vec::new();
         let mut parts = 0;
         while parts < parts_max {
-            let mut next = self.others.pop_front();
-            if next.is_none() && may_charge {
-                next = self
-                    .with_id
-                    .pop_front()
-                    .or_else(|| self.merged.pop_first().map(|(_, merged)| merged));
-            }
+            let next = self.others.pop_front().or_else(|| self.with_id.pop_front());
+            let next = next.or_else(|| self.merged.pop_first().map(|(_, merged)| merged));
             let Some(next) = next else { break };
 
             parts += 1 + next.charges().len();

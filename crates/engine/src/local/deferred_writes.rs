@@ -21,7 +21,6 @@ use crate::kinds::Boundaries;
 use crate::numbering::LimitIdEpoch;
 use crate::quota::Quota;
 use crate::reservation::Step;
-use crate::rules;
 use crate::time::{Now, SECOND, Timestamp, UtcTime, WindowOffset};
 
 use super::admission::{LocalAdmission, is_first_link};
@@ -54,24 +53,20 @@ impl DeferredBatch {
 impl LocalFallback {
     /// Builds the next batch. The caller must submit it and then call [`Self::finish_flush`].
     ///
-    /// Late charges are included only if `may_charge`. The log refuses a charge whose boundaries do
-    /// not cover `now`, so `window_of` supplies a limit's current boundaries, or `None` if they
-    /// depend on the request.
+    /// The log refuses a charge whose boundaries do not cover `now`, so `window_of` supplies a
+    /// limit's current boundaries, or `None` if they depend on the request.
     pub fn begin_flush(
         &mut self,
         totals: &Totals,
-        may_charge: bool,
         now: Now,
         window_of: impl Fn(LimitId) -> Option<Boundaries>,
     ) -> DeferredBatch {
         let mut deferred_batch = DeferredBatch { epoch: self.epoch, ..DeferredBatch::default() };
-        let window_of =
-            |limit| window_of(limit).filter(|_| totals.rules_version() >= rules::CORRECTION_TIMES);
-        let current_quota = |charge: &Charge| quota_at(charge, now, window_of);
+        let current_quota = |charge: &Charge| quota_at(charge, now, &window_of);
 
         let second = to_epoch_secs(now.calendar());
         self.pending_events.check_machine_clock(second);
-        for mut correction in self.corrections.drain_up_to(BATCH_ITEMS_MAX, may_charge) {
+        for mut correction in self.corrections.drain_up_to(BATCH_ITEMS_MAX) {
             // Only a wrong clock dates a decision this far ahead, and its window may not have
             // opened yet.
             if let Correction::Charge(admission, _) = &mut correction
@@ -86,7 +81,7 @@ impl LocalFallback {
                 self.enqueue_correction(correction);
             } else if correction.charges().iter().all(|charge| current_quota(charge).is_some()) {
                 correction.record_gap_if_late(second, &mut self.pending_events);
-                correction.push_to(&mut deferred_batch.batch, totals);
+                correction.push_to(&mut deferred_batch.batch);
                 self.units_in_flight += correction.deferred_units();
                 deferred_batch.corrections.push(correction);
             } else {
@@ -212,14 +207,13 @@ impl LocalFallback {
     /// next incarnation. No request or flush may be in flight.
     pub fn drain_deferred_writes(&mut self, totals: &Totals) -> Vec<CommandBatch> {
         self.pending_events.record_unverified_clock_gaps();
-        let may_charge = true;
         let mut batches = Vec::new();
         loop {
             let mut batch = CommandBatch::default();
-            for correction in self.corrections.drain_up_to(BATCH_ITEMS_MAX, may_charge) {
+            for correction in self.corrections.drain_up_to(BATCH_ITEMS_MAX) {
                 // The next incarnation may start at any time, so assume the longest delay.
                 correction.record_gap_if_late(u32::MAX, &mut self.pending_events);
-                correction.push_to(&mut batch, totals);
+                correction.push_to(&mut batch);
             }
 
             // An in-doubt request is stored as a refund of 0 units with an idempotency key. This is

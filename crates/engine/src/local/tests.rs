@@ -100,7 +100,7 @@ impl Node {
 
     /// Applies the node's corrections. The node receives the outcomes unless there is an `error`.
     fn correct(&mut self, now: Now, error: Option<SubmitError>) {
-        let deferred_batch = self.local.begin_flush(self.state.totals(), true, now, |_| None);
+        let deferred_batch = self.local.begin_flush(self.state.totals(), now, |_| None);
         let mut outcomes = Outcomes::default();
         if error.is_none_or(|error| error == SubmitError::UnknownOutcome) {
             self.state.apply_batch(
@@ -226,7 +226,7 @@ fn units_stay_open_until_the_log_has_answered() {
     let (mut node, day) = (Node::new(1 << 20), charge(0, daily(5, at(0)), 1));
     node.passes(day, 3, Resolution::Deferred(None), at(0));
     for (outcome, open) in [(SubmitError::NoQuorum, 3), (SubmitError::UnknownOutcome, 0)] {
-        let deferred_batch = node.local.begin_flush(node.state.totals(), true, at(1), |_| None);
+        let deferred_batch = node.local.begin_flush(node.state.totals(), at(1), |_| None);
         assert_eq!(node.local.stats().pending, 3);
         node.local.finish_flush(deferred_batch, Err(outcome), at(1));
         assert_eq!(node.local.stats().pending, open);
@@ -308,8 +308,7 @@ fn ending_a_reservation_that_may_be_gone_by_either_clock_leaves_a_gap() {
         keep(&node, [10, 20]);
         let (charges, span) = (vec![charge(0, daily(5, at(0)), 0)], Span::at(START as u32 + 1000));
         node.local.enqueue_correction(Correction::Revoke { charges, id, span, is_replay: true });
-        let flush =
-            node.local.begin_flush(node.state.totals(), true, at(1000 + age_secs), |_| None);
+        let flush = node.local.begin_flush(node.state.totals(), at(1000 + age_secs), |_| None);
         let event = TotalsEvent::decode(&mut &flush.batch.payload[..]);
         let gap = Gap { cause: GapCause::InDoubt, span };
         let found = matches!(event, Some(TotalsEvent::Gap(_, found)) if found == gap);
@@ -439,8 +438,7 @@ fn no_debt_reaches_the_limit_that_has_since_got_its_number() {
             "queue" => node.local.sync_numbering(&reusing(1)),
             "disk" => restart(&mut node),
             _ => {
-                let deferred_batch =
-                    node.local.begin_flush(node.state.totals(), true, at(1), |_| None);
+                let deferred_batch = node.local.begin_flush(node.state.totals(), at(1), |_| None);
                 node.local.sync_numbering(&reusing(1));
                 node.local.finish_flush(deferred_batch, Err(SubmitError::StalePolicy), at(1));
             }

@@ -113,16 +113,6 @@ impl Reservation {
         self.holds.shrink_to_fit();
     }
 
-    /// Returns whether any part is on a calendar quarter or year.
-    pub fn has_long_period(&self) -> bool {
-        let mut quotas = self.parts.iter().map(|part| &part.charge.quota);
-        quotas.any(|quota| quota.has_long_period())
-    }
-
-    pub fn has_weights(&self) -> bool {
-        self.parts.iter().any(|part| !part.terms.weights.is_empty())
-    }
-
     /// Returns whether any part is on a split chain or a balance. Holds do not count.
     pub fn has_payments(&self) -> bool {
         self.parts.iter().any(ReservedPart::is_split)

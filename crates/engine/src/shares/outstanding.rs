@@ -67,7 +67,7 @@ impl OutstandingSharesMap {
         self.is_current.load(Ordering::Relaxed)
     }
 
-    /// Returns `None` while a cluster member runs an older release, which has no bound.
+    /// Returns `None` under the rules before apply version 7, which have no bound.
     pub fn bound(&self) -> Option<ShareBound> {
         self.bound
     }

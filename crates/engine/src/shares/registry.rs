@@ -333,8 +333,8 @@ impl ShareRegistry {
             return false;
         }
 
-        // Without a bound, some member runs an older release, in which a dismissal does not prevent
-        // a join.
+        // Without a bound, the entry has earlier rules, under which a dismissal does not prevent a
+        // join.
         bound.is_none() || !self.is_dismissed(now)
     }
 

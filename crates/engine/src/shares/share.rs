@@ -31,7 +31,7 @@ pub struct Share {
     /// The longest time that an admitted unit counts against the limit.
     pub lifetime: Nanos,
     /// True for a bucket, which may pay a write-off up to `lifetime` after it was made. Never set
-    /// while a cluster member runs an older release.
+    /// in entries before apply version 7.
     pub is_paid_late: bool,
 }
 
@@ -40,7 +40,7 @@ impl Share {
     /// large enough, or `None` if there is no such tier.
     ///
     /// The share is also at most half of any smaller tier, because a write-off counts against every
-    /// tier while a cluster member runs an older release. For example, tiers of 160 and 1,600 per
+    /// tier under the rules before apply version 7. For example, tiers of 160 and 1,600 per
     /// minute give a share of 10. Adding a tier of 8 per minute lowers the share to 4.
     pub fn for_limit<'q>(
         limit: LimitId,

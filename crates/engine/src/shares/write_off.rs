@@ -23,8 +23,8 @@ pub(super) const WRITE_OFFS_MAX: usize = 32;
 
 /// A cap on the number of shares of one limit that are held or written off: two per voter.
 ///
-/// A cluster has no bound while any member runs an older release. Write-offs then count against all
-/// quotas, however small.
+/// A cluster has no bound before apply version 7. Write-offs then count against all quotas,
+/// however small.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShareBound {
     pub voters: usize,

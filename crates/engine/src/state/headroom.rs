@@ -29,7 +29,6 @@
 //! refused above 800 - 50 = 750 MB.
 
 mod billing;
-mod legacy;
 
 use alloc::vec::Vec;
 use core::array::from_fn;
@@ -43,7 +42,6 @@ use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
 use crate::kinds::CounterStorage;
 use crate::metered::lock;
 use crate::reservation::{Reservations, Step};
-use crate::rules;
 use crate::session::{PERMIT_BYTES, RequestId};
 use crate::store::{Store, limit_for_small_growth_only};
 use crate::sync::{AtomicU64, Ordering};
@@ -326,32 +324,21 @@ impl<'s> Headroom<'s> {
 
     /// Returns how far usage totals and idempotency keys may grow.
     pub fn growth_budget(&self) -> GrowthBudget {
-        if self.state.rules_version() < rules::TOTALS_RESERVES {
-            return self.growth_budget_as_format_5();
-        }
-
         let used = self.used();
         let totals = if used < self.unreserved(NEW_PERCENT) {
             TotalsHeadroom::Any
         } else if used < self.unreserved(KNOWN_PERCENT) {
             TotalsHeadroom::Known
+        } else if self.free_for_totals() > 0 {
+            TotalsHeadroom::BillingOnly
         } else {
-            self.headroom_when_full()
+            TotalsHeadroom::None
         };
         GrowthBudget {
             totals,
             max_bytes: self.max,
             is_for_account: false,
             may_be_for_account: false,
-        }
-    }
-
-    /// Returns the headroom for totals when not even known customers may grow.
-    fn headroom_when_full(&self) -> TotalsHeadroom {
-        if self.state.rules_version() >= rules::BILLING_MEMORY_FIRST && self.free_for_totals() > 0 {
-            TotalsHeadroom::BillingOnly
-        } else {
-            TotalsHeadroom::None
         }
     }
 

@@ -684,8 +684,8 @@ impl State {
         lock(&self.wall_time_steps).push(wall_time_step);
     }
 
-    /// Makes refunds ignore wall time steps until the next [`State::observe_time`]. All nodes must
-    /// ignore steps while any member runs a release that lacks them.
+    /// Makes refunds ignore wall time steps until the next [`State::observe_time`]. Entries before
+    /// apply version 7 ignore steps.
     pub fn reset_wall_time_steps(&self) {
         *lock(&self.wall_time_steps) = WallTimeSteps::default();
     }

@@ -204,11 +204,6 @@ impl StoreEntry {
         Ok(Value { kind, items, expires_at: self.expires_at, label: self.label() })
     }
 
-    /// Returns whether the value is in data format 3.
-    pub fn is_legacy(&self) -> bool {
-        matches!(self.out_of_line(), Some(OutOfLineValue::Legacy(_)))
-    }
-
     /// Returns the legacy value. Unlike a clone, the result can be modified without copying.
     pub(super) fn into_legacy(self) -> Option<LegacyValue> {
         let Body::Long(long) = self.body else { return None };

@@ -141,11 +141,10 @@ pub(super) fn set_idempotency_key(
     request: &HttpRequest,
     handle: &Handle,
     id: Option<&str>,
-) -> Result<(), HttpError> {
-    let Some(id) = id else { return Ok(()) };
-    let result =
+) {
+    if let Some(id) = id {
         batch.set_last_idempotency_key(handle, request.access.idempotency_key(id.as_bytes()));
-    result.map_err(|check| HttpError::from_check_error(check, handle).for_api(handle.api()))
+    }
 }
 
 /// Asks the gateway for a report if any limit of `handle` counts reports.
@@ -169,7 +168,7 @@ fn add_check(
     request.authorize(needed, prepared.handle)?;
 
     let index = batch.check(prepared.handle, &prepared.request(), intent);
-    set_idempotency_key(batch, request, prepared.handle, options.idempotency_key.as_deref())?;
+    set_idempotency_key(batch, request, prepared.handle, options.idempotency_key.as_deref());
     if options.can_wait {
         batch.item_mut(index).set_max_delay(MaxDelay::MAX);
     }
@@ -250,7 +249,7 @@ pub(super) async fn report<P: HasDecider>(port: &P, request: HttpRequest) -> Htt
     let permit = permit_parameter(&request, prepared.handle)?;
 
     let mut items = vec![batch.report(prepared.handle, prepared.request(), None)];
-    set_idempotency_key(&mut batch, &request, prepared.handle, options.idempotency_key.as_deref())?;
+    set_idempotency_key(&mut batch, &request, prepared.handle, options.idempotency_key.as_deref());
     items.extend(permit.map(|permit| request.access.release(&mut batch, permit)));
     amend(batch, prepared.handle, &items).await
 }
@@ -338,7 +337,7 @@ pub(super) async fn adjust<P: HasDecider>(port: &P, request: HttpRequest) -> Htt
     if is_single_limit {
         batch.item_mut(item).set_single_limit();
     }
-    set_idempotency_key(&mut batch, &request, handle, id.as_deref())?;
+    set_idempotency_key(&mut batch, &request, handle, id.as_deref());
     amend(batch, handle, &[item]).await
 }
 

@@ -41,7 +41,7 @@ pub(super) async fn reserve<P: HasDecider>(port: &P, request: HttpRequest) -> Ht
     let at_least =
         handle.meters().minimums(&minimums).map_err(|name| unknown_meter(handle, name))?;
     let index = batch.reserve(handle, &prepared.request(), &at_least, lease, None);
-    set_idempotency_key(&mut batch, &request, handle, id.as_deref())?;
+    set_idempotency_key(&mut batch, &request, handle, id.as_deref());
     batch.decide().await;
 
     let mut report = json!(CheckReport::new(&batch, index)?);

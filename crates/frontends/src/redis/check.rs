@@ -125,9 +125,7 @@ pub(super) fn with_request<'a>(
     let (costs, id) = costs_and_id(handle, pairs)?;
     let reply = add(batch, handle, Request { values, costs: &costs })?;
     if let Some(id) = id {
-        batch
-            .set_last_idempotency_key(handle, access.idempotency_key(id))
-            .map_err(ArgumentError::RequestIdRefused)?;
+        batch.set_last_idempotency_key(handle, access.idempotency_key(id));
     }
     Ok(reply)
 }

@@ -37,8 +37,6 @@ pub(super) enum CommandError {
     Script(#[from] ScriptError),
     #[error(transparent)]
     Keys(#[from] KeysError),
-    #[error("ERR INCREX needs version 0.4.0 on all nodes: {blocker}")]
-    OutdatedNode { blocker: String },
 }
 
 impl CommandError {
@@ -95,8 +93,6 @@ pub(super) enum ArgumentError {
     CanWait { found: String },
     #[error("ERR @request_id must have 1 to {REQUEST_ID_BYTES_MAX} bytes")]
     RequestIdLength,
-    #[error("ERR {0}")]
-    RequestIdRefused(CheckError),
     #[error("ERR {name} must be a whole number from 0 to {UNITS_MAX}, but is '{found}'")]
     Number { name: &'static str, found: String },
     #[error("ERR value is not an integer or out of range")]

@@ -3,11 +3,10 @@
 //! A single command, or all commands between `MULTI` and `EXEC`, become one [`AtomicUnit`]. The
 //! unit is applied atomically, and all its commands see the same time.
 
-use tollkeeper_engine::rules;
 use tollkeeper_policy::Permissions;
 use tollkeeper_redis::commands::{self, KeyAccess};
 use tollkeeper_redis::request::{AtomicUnit, flag, put_command};
-use tollkeeper_service::{Core, GatedChange, RequestBatch, Service, UnservedCause};
+use tollkeeper_service::{RequestBatch, Service, UnservedCause};
 
 use super::builtin::{self, push_ok};
 use super::error::{CommandError, TransactionError};
@@ -63,7 +62,7 @@ impl Session {
                     return false;
                 }
                 Some(command) if command.accepts_arity(arguments.len()) => {
-                    self.run_on_keys(command, service, arguments, batch, queue)
+                    self.run_on_keys(command, arguments, batch, queue)
                 }
                 Some(_) => Err(CommandError::argument_count(arguments)),
                 None if !is_open || is("quit") || is("reset") => return false,
@@ -88,22 +87,10 @@ impl Session {
     fn run_on_keys(
         &mut self,
         command: &commands::Command,
-        core: &Core,
         arguments: Arguments<'_>,
         batch: &RequestBatch,
         queue: &mut ReplyQueue,
     ) -> Result<(), CommandError> {
-        // An older leader would mistake the unknown command for `SCRIPT`, and run the rest of the
-        // transaction.
-        if command.name == commands::INCREX
-            && core.state().rules_version() < rules::INCREX
-            && let Some(blocker) = core.peers().upgrade_blocker(GatedChange::Increx)
-        {
-            let error = CommandError::OutdatedNode { blocker };
-            self.client.reporter.report(UnservedCause::FailedCommand, &error);
-            return Err(error);
-        }
-
         put_command(&mut self.transaction.commands, arguments.iter_from(0));
         if command.name == "select"
             && let Ok(database) = builtin::parse_database(arguments)

@@ -52,8 +52,7 @@ pub(super) struct Bootstrapper {
     pub(super) data: PathBuf,
     pub(super) peers: Peers,
     pub(super) state: Arc<WaitingState>,
-    /// The identity of the new cluster. All attempts use the same one, because releases before
-    /// 0.4.0 join as soon as they are invited.
+    /// The identity of the new cluster. All attempts use the same one.
     pub(super) identity: InstanceIdentity,
     /// Notified once the node file is written and the invitations are confirmed.
     pub(super) created: Arc<Notify>,

@@ -12,15 +12,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tollkeeper_cluster::change::Change;
-use tollkeeper_cluster::versions::{
-    BILLING_APPLY_VERSION, CHANGE_BATCH_APPLY_VERSION, CORRECTIONS_APPLY_VERSION,
-    GRACE_PERIOD_APPLY_VERSION, HOLDS_APPLY_VERSION, OVERRIDE_APPLY_VERSION,
-};
+use tollkeeper_cluster::versions::APPLY_VERSION_MIN;
 use tollkeeper_cluster::{
     CAUGHT_UP_ENTRIES, CatchUpStatus, ClockRepairError, ClusterNode, LocalSnapshot,
     LocalSnapshotError, Member, MembershipChanges, MembershipError, NodeId, NotLeader,
-    ReplacementError, SharedStorage, TooLargeToHash, TransferError, confirm, confirm_applied,
-    query_hosts, replace_empty_node, request_checksum, stable_node_id,
+    ReplacementError, SharedStorage, TransferError, confirm, confirm_applied, query_hosts,
+    replace_empty_node, request_checksum, stable_node_id,
 };
 use tollkeeper_engine::batch::{CommandBatch, LogHealth, SubmitError};
 use tollkeeper_engine::billing::totals::{LastResponse, Span};
@@ -39,7 +36,7 @@ use tollkeeper_service::observe::activity::{
 };
 use tollkeeper_service::{
     BatchReply, ChangeReply, ClusterControl, ClusterError, ClusterFuture, ClusterStatus, Consensus,
-    EarlyReplyStore, GatedChange, NodeError, Peers, PolicySubmission, Promotion, ReadinessError,
+    EarlyReplyStore, NodeError, Peers, PolicySubmission, Promotion, ReadinessError,
     RequestSnapshot, Service, SnapshotFailure, SnapshotReport, TakenSnapshot,
 };
 
@@ -138,10 +135,6 @@ impl Consensus for ClusterBridge {
     fn unflushed(&self, charge: &Charge) -> u64 {
         self.node.share_holder.unflushed(charge)
     }
-
-    fn supports_deferred_charges(&self) -> bool {
-        self.node.supports_deferred_charges()
-    }
 }
 
 /// The reason that an operator's cluster command failed.
@@ -175,11 +168,7 @@ enum CommandError {
     #[error(transparent)]
     Clock(#[from] ClockRepairError),
     #[error(transparent)]
-    Hash(#[from] TooLargeToHash),
-    #[error(transparent)]
     TimeOfDeath(#[from] TimeOfDeathError),
-    #[error("cannot replicate the gap that this removal leaves in the usage totals; try again")]
-    RemovalGapNotRecorded,
     #[error("the node is stopping")]
     Stopping,
 }
@@ -260,24 +249,6 @@ impl Peers for ClusterBridge {
         self.node.leader().filter(|leader| *leader != self.node())
     }
 
-    fn outdated_member(&self) -> Option<u64> {
-        self.node.find_member_by_version(|apply_version| {
-            apply_version.is_some_and(|apply_version| apply_version < CHANGE_BATCH_APPLY_VERSION)
-        })
-    }
-
-    fn upgrade_blocker(&self, change: GatedChange) -> Option<String> {
-        let apply_version = match change {
-            GatedChange::Batch => CHANGE_BATCH_APPLY_VERSION,
-            GatedChange::Override => OVERRIDE_APPLY_VERSION,
-            GatedChange::AllowOverride => GRACE_PERIOD_APPLY_VERSION,
-            GatedChange::Credits | GatedChange::Increx => BILLING_APPLY_VERSION,
-            GatedChange::PartialRevocation => HOLDS_APPLY_VERSION,
-            GatedChange::PolicyHistory => CORRECTIONS_APPLY_VERSION,
-        };
-        self.node.require_apply_version(apply_version).err().map(|older| older.to_string())
-    }
-
     fn write_metrics(&self, page: &mut MetricsPage) {
         write_metrics(page, &self.node, &self.service);
     }
@@ -320,11 +291,7 @@ impl Peers for ClusterBridge {
             let others =
                 view.members.iter().map(|member| member.node).filter(|id| *id != view.node);
             let within = matches!(request, PeerRequest::History(_)).then_some(HISTORY_TIMEOUT);
-            let (recipients, older): (Vec<NodeId>, Vec<NodeId>) =
-                others.partition(|id| may_send(&request, node.peers.apply_version_of(*id)));
-            let mut responses = query_hosts(&node.peers, recipients, &request, within).await;
-            responses.extend(older.into_iter().map(|id| (id, None)));
-            Ok(responses)
+            Ok(query_hosts(&node.peers, others.collect(), &request, within).await)
         })
     }
 
@@ -437,13 +404,14 @@ impl ClusterControl for ClusterBridge {
         let service = Arc::clone(&self.service);
         self.on_cluster_thread(|cluster_node| async move {
             MembershipChanges::new(&cluster_node).check_removal(node)?;
+            // Under earlier rules, a removal would leave no gap in the usage totals.
+            if cluster_node.active_version() < APPLY_VERSION_MIN {
+                return Err(NotLeader::NoLeader.into());
+            }
             let removal = service.removal(node);
             match died_at {
                 Some(died_at) => removal.record_death(died_at).await?,
                 None => removal.withdraw_death().await?,
-            }
-            if !service.absence_detector().record_removal_gap(node).await {
-                return Err(CommandError::RemovalGapNotRecorded);
             }
             if !service.member_sync().request_leave(node).await {
                 logging::warn!(
@@ -488,15 +456,10 @@ impl ClusterControl for ClusterBridge {
     fn request_hash(&self) -> ClusterFuture<()> {
         self.on_cluster_thread(|cluster_node| async move {
             cluster_node.ensure_leader()?;
-            Ok(request_checksum(&cluster_node)?)
+            request_checksum(&cluster_node);
+            Ok(())
         })
     }
-}
-
-/// Returns whether `request` may be sent to a peer that last announced `apply_version`. A request
-/// that is new in peer protocol 11 goes only to peers that are known to decode it.
-fn may_send(request: &PeerRequest, apply_version: Option<u8>) -> bool {
-    !request.needs_protocol_11() || apply_version >= Some(CORRECTIONS_APPLY_VERSION)
 }
 
 fn snapshot_requester(
@@ -544,19 +507,4 @@ async fn take_snapshot(
     let length = limit_counts.bytes;
     let report = SnapshotReport { file, counters, bytes: length, seconds };
     Ok(TakenSnapshot { report, bytes: Box::new(bytes) })
-}
-
-#[cfg(test)]
-mod tests {
-    use tollkeeper_cluster::versions::apply_version_for_protocol;
-
-    use super::*;
-
-    #[test]
-    fn only_peers_with_protocol_11_are_asked_for_their_redis_clients() {
-        let peers = [None, Some(10), Some(11)].map(|known| known.map(apply_version_for_protocol));
-        let recipients = |request| peers.map(|version| may_send(&request, version));
-        assert_eq!(recipients(PeerRequest::RedisClients(0)), [false, false, true]);
-        assert_eq!(recipients(PeerRequest::RedisNode), [true; 3]);
-    }
 }

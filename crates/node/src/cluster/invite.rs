@@ -95,8 +95,7 @@ pub(super) async fn invite_all(
 
 /// Fails if the memory budget of the invited `node` cannot hold `used` bytes of state.
 ///
-/// The query also causes the node to join. A node of an older release does not report its budget,
-/// and passes.
+/// The query also causes the node to join. A node that does not respond in time passes.
 pub(super) async fn ensure_memory(
     peers: &Peers,
     node: NodeId,

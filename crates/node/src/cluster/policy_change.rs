@@ -11,14 +11,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tollkeeper_cluster::change::PolicyStep;
-use tollkeeper_cluster::versions::{CORRECTIONS_APPLY_VERSION, apply_version_for_language};
 use tollkeeper_cluster::{ChangeRefusal, ClusterNode, Host, OutdatedMember};
 use tollkeeper_engine::batch::SubmitError;
-use tollkeeper_engine::key::Seed;
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::logging;
 use tollkeeper_policy::{ChangeResult, LoadErrors};
-use tollkeeper_service::{PolicyConflict, PolicyMetadata, Service};
+use tollkeeper_service::{PolicyMetadata, Service};
 
 use crate::StartError;
 use crate::host::ServiceHost;
@@ -49,8 +47,6 @@ pub(super) enum PolicyRefusal {
     Invalid(LoadErrors),
     #[error(transparent)]
     OutdatedMember(OutdatedMember),
-    #[error("{}", PolicyConflict::NO_HISTORY)]
-    NoHistory,
     /// The change was committed, but refused during apply.
     #[error(transparent)]
     NotApplied(ChangeRefusal),
@@ -66,15 +62,6 @@ pub(super) async fn activate(
 ) -> Result<Result<ChangeResult, PolicyRefusal>, SubmitError> {
     let stopped = |_| SubmitError::Stopping;
     let service = Arc::clone(&host.service);
-    let has_precondition = metadata.replaces.is_some();
-    // An older leader would count the metadata towards the policy's size, and nobody records it yet.
-    let has_history =
-        host.is_history_enabled() || node.require_apply_version(CORRECTIONS_APPLY_VERSION).is_ok();
-    if has_precondition && !has_history {
-        return Ok(Err(PolicyRefusal::NoHistory));
-    }
-    let metadata = if has_history { metadata } else { PolicyMetadata::default() };
-
     let compiled = tokio::task::spawn_blocking(move || build_changes(&service, &policy, &metadata));
     let PolicyChanges { announcement, activation } = match compiled.await.map_err(stopped)? {
         Ok(changes) => changes,
@@ -85,10 +72,6 @@ pub(super) async fn activate(
     }
     if let Err(refusal) = propose(node, announcement).await? {
         return Ok(Err(PolicyRefusal::NotApplied(refusal)));
-    }
-    // Check after the announcement, which may be the entry that enables the history.
-    if has_precondition && !host.is_history_enabled() {
-        return Ok(Err(PolicyRefusal::NoHistory));
     }
 
     if let Some(compile) = host.prepare(&activation) {
@@ -116,12 +99,9 @@ fn build_changes(
     metadata: &PolicyMetadata,
 ) -> Result<PolicyChanges, PolicyRefusal> {
     policy.check_length().map_err(PolicyRefusal::TooLong)?;
-    let compiled =
-        service.memory().compile_policy(&policy.texts).map_err(PolicyRefusal::Invalid)?;
+    service.memory().compile_policy(&policy.texts).map_err(PolicyRefusal::Invalid)?;
 
-    let encode = |step| {
-        policy.to_change_with(step, compiled.language(), metadata).map_err(PolicyRefusal::TooLong)
-    };
+    let encode = |step| policy.to_change_with(step, metadata).map_err(PolicyRefusal::TooLong);
     Ok(PolicyChanges {
         announcement: encode(PolicyStep::Announce)?,
         activation: encode(PolicyStep::Activate)?,
@@ -136,42 +116,23 @@ async fn propose(
 }
 
 /// Proposes `policy` whenever this node is the leader, until the cluster has a policy or `policy`
-/// is refused. A policy in a newer language version waits until all members are connected and
-/// support that version.
+/// is refused.
 pub(super) async fn propose_first_policy(
     node: Arc<ClusterNode>,
     host: Arc<ServiceHost>,
     policy: PolicySources,
 ) {
-    let seed = Seed::new(host.identity().seed);
-    let mut sources = Some(policy.clone());
-    let mut language = 1;
-    let mut logged_reason = None;
-
     while !host.has_policy() {
-        if node.raft.is_leader() && node.proposals.applied().now.time.as_nanos() > 0 {
-            if let Some(sources) = sources.take() {
-                let compile = move || sources.compile(&seed).map_or(1, |policy| policy.language());
-                language = tokio::task::spawn_blocking(compile).await.unwrap_or(1);
-            }
-            let check_language_supported =
-                || node.require_apply_version(apply_version_for_language(language));
-            if let Err(older) = check_language_supported() {
-                let why = older.to_string();
-                if logged_reason.as_ref() != Some(&why) {
-                    logging::warn!(why, "waiting for another node to support the initial policy");
-                }
-                logged_reason = Some(why);
-            } else if let Ok(Err(refusal)) =
+        if node.raft.is_leader()
+            && node.proposals.applied().now.time.as_nanos() > 0
+            && let Ok(Err(refusal)) =
                 activate(&node, &host, policy.clone(), PolicyMetadata::default()).await
-                && check_language_supported().is_ok()
-            {
-                logging::error!(
-                    why = refusal.to_string(),
-                    "the initial policy is not valid; apply another with `tollkeeper policy apply`"
-                );
-                return;
-            }
+        {
+            logging::error!(
+                why = refusal.to_string(),
+                "the initial policy is not valid; apply another with `tollkeeper policy apply`"
+            );
+            return;
         }
         tokio::time::sleep(PROPOSE_INTERVAL).await;
     }

@@ -16,9 +16,9 @@ use tollkeeper_cluster::{
     Host, ListedMember, LoadedSnapshot, ReplayInput, SnapshotPoint, capture, replay, stable_node_id,
 };
 use tollkeeper_disk::{
-    self as disk, ChangeMeta, ChangeRecord, DataDirectory, Format, InstanceIdentity,
-    STAGING_DIRECTORY, SnapshotHeader, VerifiedSnapshot, format_id, has_instance, has_log,
-    install_staged, lock, lock_empty, map_file, move_node_files, remove_staging,
+    self as disk, ChangeMeta, ChangeRecord, DataDirectory, InstanceIdentity, STAGING_DIRECTORY,
+    SnapshotHeader, VerifiedSnapshot, format_id, has_instance, has_log, install_staged, lock,
+    lock_empty, map_file, move_node_files, remove_staging,
 };
 use tollkeeper_engine::billing::BillingCommand;
 use tollkeeper_engine::key::Seed;
@@ -334,16 +334,6 @@ fn prepare(
         point = point.for_new_cluster(*node, peer.clone()).map_err(system_error("members"))?;
     }
     let mut snapshot = capture(&**host, || (point, ())).map_err(system_error("snapshot"))?;
-    // Replicas must have the same policy history, so no member may run a release that drops it.
-    let has_history = host.service.policies().history().has_recorded_changes();
-    if has_history && *restore_target != RestoreTarget::Standalone {
-        snapshot.cluster = snapshot.cluster.with_min_format(Format::Eight);
-    }
-    // The same holds for grace periods.
-    let has_grace_periods = snapshot.state.saved.totals.grace_periods().next().is_some();
-    if has_grace_periods && *restore_target != RestoreTarget::Standalone {
-        snapshot.cluster = snapshot.cluster.with_min_format(Format::Nine);
-    }
     let saved = &mut snapshot.state.saved;
     saved.next_permit = unused_serial(saved.next_permit, wall_now);
     saved.sessions_opened = unused_serial(saved.sessions_opened, wall_now);

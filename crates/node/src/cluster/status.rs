@@ -31,6 +31,7 @@ pub(super) fn write_metrics(page: &mut MetricsPage, node: &ClusterNode, service:
     let own = node.status();
     page.write_single(&catalog::CLUSTER_IS_LEADER, raft.leader == Some(raft.node));
     page.write_single(&catalog::CLUSTER_TERM, raft.term);
+    page.write_single(&catalog::CLUSTER_ACTIVE_VERSION, u64::from(node.active_version()));
     page.write_single(&catalog::CLUSTER_APPLIED, own.applied);
     page.write_single(&catalog::CLUSTER_CONTACT, service.peers().unready_reason().is_none());
     page.write_single(&catalog::CLUSTER_DIVERGED, counts.diverged.load(Ordering::Relaxed));
@@ -206,6 +207,7 @@ pub(super) fn status(
         priorities_suspended_seconds: local_status.suspension.remaining_nanos.div_ceil(SECOND),
         priority_transfer: pending_transfer.filter(|_| !is_suspended).map(priority_transfer),
         counts: cluster_counts(node),
+        active_version: Some(node.active_version()),
     }
 }
 

@@ -410,6 +410,12 @@ pub const CLUSTER_TERM: Metric<0> = gauge(
     "Current Raft term, which increases with each election. A steady increase means that nodes \
      keep losing contact with each other.",
 );
+pub const CLUSTER_ACTIVE_VERSION: Metric<0> = gauge(
+    "tollkeeper_cluster_active_version",
+    [],
+    "Apply version that is active as of the last Raft log entry applied on this node. The node is \
+     not ready below version 11.",
+);
 pub const CLUSTER_APPLIED: Metric<0> = gauge(
     "tollkeeper_cluster_applied_index",
     [],

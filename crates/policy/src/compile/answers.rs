@@ -128,9 +128,7 @@ fn a_wrong_word_gets_a_suggestion() {
 #[test]
 fn a_delay_needs_a_bucket_that_the_log_decides() {
     let delayed = policy("answer = 'memory'", "l = { bucket = '99/s', delay = '1s' }");
-    assert_eq!((units(&delayed), delayed.language()), (vec![0], 5));
-    assert_eq!(policy("", "l = { bucket = '99/s', delay = '1s' }").language(), 5);
-    assert_eq!(policy("", "l = { concurrent = 5, lease = '1min', delay = '1s' }").language(), 9);
+    assert_eq!(units(&delayed), [0]);
     for (limit, error) in [
         ("fixed = '9/s', delay = '1s'", "only for `bucket` and `concurrent`"),
         ("concurrent = 5, lease = '1min', delay = '11min'", "between 1ms and 10min"),
@@ -158,15 +156,6 @@ fn a_refund_does_not_shorten_a_queue() {
     )
     .run_tests();
     assert!(report.tests[0].passed == 4 && report.tests[0].failures.is_empty(), "{report:?}");
-}
-
-#[test]
-fn only_the_key_needs_a_newer_language() {
-    let debt = "l = { bucket = '99/s', charge = 'debt' }";
-    assert_eq!(policy("answer = 'log'", debt).language(), 5);
-    assert_eq!(policy("", "l = { bucket = '99/s', answer = 'log' }").language(), 5);
-    let named = compile_text("schema = 1\n[api.answer.limit]\nanswer = { bucket = '99/s' }");
-    assert_eq!(named.language(), 1);
 }
 
 #[test]

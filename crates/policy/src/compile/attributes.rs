@@ -280,7 +280,6 @@ impl<'a> Compiler<'a> {
                 .collect();
             let values: Vec<&Text> =
                 comparisons.iter().map(|pattern_text| &pattern_text.text).collect();
-            self.tests_absence |= values.is_empty();
 
             clauses.push(match key.value.as_str() {
                 TIER if values.is_empty() => {
@@ -617,7 +616,6 @@ mod tests {
     fn show_and_diff_have_the_settings() {
         let settings = "envoy = { keys = 'plain', descriptors = 'first', replaces.a = 'b' }";
         let (old, new) = (compile_text(&api("")), compile_text(&api(settings)));
-        assert_eq!((old.language(), new.language()), (1, 4));
         let shown = "api envoy\n  envoy.keys         plain\n  envoy.descriptors  first\n  \
                      envoy.replaces     a over b\n";
         assert!(new.show().starts_with(shown), "{}", new.show());

@@ -688,7 +688,7 @@ impl Compiler<'_> {
             let message =
                 format!("`{name}/32` gives all IPv6 addresses of a provider one shared counter");
             let help = format!("write `{name}/64`, or `{name}/32/32` if you mean that");
-            self.errors.warn_since_language_4(ErrorCode::AddressKey, part.span, message, help);
+            self.errors.warn(ErrorCode::AddressKey, part.span, message, help);
         }
 
         let bits = key_bits(name, bits).map_err(|problem| {

@@ -8,9 +8,6 @@
 //!
 //! The compiler also finds errors that involve several settings, such as a tier without a quota or
 //! two overlapping routes. It continues after an error, to report as many as possible at once.
-//!
-//! Finally, it computes the *language version*: the oldest version of the policy language that can
-//! express the policy. [`Policy::language`] lists what each version adds.
 
 mod attributes;
 mod billing;
@@ -29,7 +26,6 @@ mod values;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tollkeeper_engine::charge::ChargeOn;
 use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::key::Seed;
 
@@ -37,15 +33,13 @@ use crate::compiled::{Policy, Source};
 use crate::fingerprint::Fingerprint;
 use crate::maxima::{ATTRIBUTES_MAX, HANDLE_LIMITS_MAX, HANDLES_MAX, POLICY_BYTES_MAX, RULES_MAX};
 use crate::runtime::limit::Limit;
-use crate::runtime::reply::ReplyTemplates;
 use crate::runtime::rules::{Rule, RuleScope};
 use crate::runtime::tiers::Tier;
 use crate::test_runner::compile::LineIndex;
 use crate::text::code::ErrorCode;
 use crate::text::document::{ApiText, Document, LimitText, MatchText, TestText};
 use crate::text::error::{Errors, LoadErrors, Span};
-use crate::text::keywords::{Mode, RuleEffect, WhenUnavailable};
-use crate::text::limit::SHADOWED_BY_LIMITS;
+use crate::text::keywords::{Mode, RuleEffect};
 use crate::text::table_reader::report_if_too_many;
 use crate::{test_runner, text};
 
@@ -79,7 +73,7 @@ impl Policy {
         let mut errors = Errors::default();
         let mut policy = Self {
             version: Self::version_of(sources.iter().map(|source| source.text)),
-            language: 1,
+            has_braced_routes: false,
             sources: sources
                 .iter()
                 .map(|source| (source.name.to_owned(), source.text.to_owned()))
@@ -135,12 +129,7 @@ impl Policy {
             }
         }
 
-        // So far `self.language` covers only the compiled tables. The parser has recorded in
-        // `errors` any syntax that older versions reject, and some settings are visible only in the
-        // text.
-        let needed_by_syntax = errors.language_min;
-        let needed_by_texts = apis.iter().map(required_language).fold(needed_by_syntax, u8::max);
-        self.language = self.language.max(needed_by_texts);
+        self.has_braced_routes = errors.has_braced_routes;
         self.index_handles();
     }
 
@@ -213,8 +202,6 @@ struct Compiler<'a> {
     /// The attributes that the API reads. Compiled limits and rules hold indexes into this list,
     /// which each handle remaps to its own slots.
     attributes: Vec<String>,
-    /// Whether any condition has the form `attribute = false`.
-    tests_absence: bool,
     /// The attributes that are compared with numeric ranges.
     range_attributes: BTreeSet<String>,
 }
@@ -277,7 +264,6 @@ impl<'a> Compiler<'a> {
             roles: Vec::new(),
             limits: Vec::new(),
             attributes: Vec::new(),
-            tests_absence: false,
             range_attributes: BTreeSet::new(),
         }
     }
@@ -315,7 +301,6 @@ impl<'a> Compiler<'a> {
         self.check_account_attributes();
         self.check_trust();
 
-        policy.language = policy.language.max(self.required_language(&reply));
         for mut handle in self.build_handles(reply) {
             // Handle numbers start at 1. `IdRegistry::assign` may change them, so that each handle
             // keeps its number from the previous policy.
@@ -464,91 +449,6 @@ fn references_limits(limit: &LimitText) -> bool {
         MatchText::All(all) => all.iter().any(|(key, _)| key.value == "limit"),
         MatchText::Class(_) | MatchText::Route(_) => false,
     })
-}
-
-impl Compiler<'_> {
-    /// Returns the language version that the API's compiled limits, routes and reply need.
-    fn required_language(&self, reply: &ReplyTemplates) -> u8 {
-        let limits = &self.text.limits;
-        let notifies = limits.iter().any(|limit| !limit.notify.is_empty());
-
-        if self.needs_language_5() {
-            5
-        } else if limits.iter().any(needs_language_3) {
-            3
-        } else if self.routes.are_ordered_by_path || notifies || reply.needs_language_2() {
-            2
-        } else {
-            1
-        }
-    }
-
-    fn needs_language_5(&self) -> bool {
-        let mut limits = self.limits.iter().map(|compiled| &compiled.limit);
-        let has_free_requests = limits.clone().any(|limit| limit.pricing.costs.all().contains(&0));
-        let has_entry_keys = limits.any(|limit| limit.keys.entries().next().is_some());
-        let delays = self.text.limits.iter().any(|limit| limit.delay.is_some());
-
-        has_free_requests
-            || has_entry_keys
-            || delays
-            || self.routes.router().distinguishes_head
-            || self.tests_absence
-    }
-}
-
-/// Returns the language version that is evident from the API's text alone.
-fn required_language(api: &ApiText) -> u8 {
-    if api.limits.iter().any(|limit| limit.permit_wait().is_some()) {
-        9
-    } else if api.limits.iter().any(needs_language_8) {
-        8
-    } else if api.limits.iter().any(needs_language_7) {
-        7
-    } else if needs_language_6(api) {
-        6
-    } else if api.has_answer_key() || !api.attributes.is_empty() {
-        5
-    } else if needs_language_4(api) {
-        4
-    } else {
-        1
-    }
-}
-
-fn needs_language_3(limit: &LimitText) -> bool {
-    limit.unsettled.is_some() || limit.charge == ChargeOn::Retroactive
-}
-
-/// Returns whether the API has an `envoy` table, or uses a name that was reserved up to language
-/// version 3.
-fn needs_language_4(api: &ApiText) -> bool {
-    api.envoy.span.is_some()
-        || text::api::is_reserved(&api.name.value)
-        || api.limits.iter().any(|limit| SHADOWED_BY_LIMITS.contains(&&*limit.name.value))
-}
-
-fn needs_language_6(api: &ApiText) -> bool {
-    let mut limits = api.limits.iter();
-    api.attributes.iter().any(|attribute| attribute.needs_language_6)
-        || api.headers.preset.is_some_and(|preset| preset.name == "ietf-12")
-        || limits.any(|limit| {
-            limit.when_unavailable == Some(WhenUnavailable::Local)
-                || limit.clears.is_some()
-                || limit.keep.is_some()
-                || limit.otherwise.is_some()
-        })
-}
-
-fn needs_language_7(limit: &LimitText) -> bool {
-    limit.final_after.is_some()
-        || !limit.summands.is_empty()
-        || limit.is_payment()
-        || limit.payment.has_split_key
-}
-
-fn needs_language_8(limit: &LimitText) -> bool {
-    limit.is_payment() && limit.charge == ChargeOn::Report
 }
 
 #[cfg(test)]

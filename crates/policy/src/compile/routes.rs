@@ -26,8 +26,6 @@ pub(super) struct RouteSets {
     single_route_sets: HashMap<String, RouteSetId>,
     /// The number of routes, where an empty list counts as one.
     count: usize,
-    /// Whether two sets were ordered by their paths alone, which needs language version 2.
-    pub(super) are_ordered_by_path: bool,
 }
 
 /// A route set, with the name and place to use in errors.
@@ -302,7 +300,6 @@ impl RouteSets {
 
         let by_path =
             Narrower::compare(first, second, |inner, outer| self.is_path_within(inner, outer));
-        self.are_ordered_by_path |= by_path != Narrower::Neither;
         by_path
     }
 

@@ -430,7 +430,7 @@ steps = [
 }
 
 #[test]
-fn absence_free_requests_and_entries_are_checked_and_need_language_5() {
+fn absence_free_requests_and_entries_are_checked() {
     let text = |more: &str| format!("schema = 1\n[api.a]\nlimit.l = {{ bucket = '9/s', {more} }}");
     for (more, error) in [
         ("on.user = true", "expected a string or `false`"),
@@ -442,14 +442,6 @@ fn absence_free_requests_and_entries_are_checked_and_need_language_5() {
     ] {
         let errors = crate::testing::errors_of(&text(more));
         assert!(matches!(&*errors, [one] if one.starts_with(error)), "{errors:?}");
-    }
-    for (more, language) in [
-        ("on.user = '*', cost.attr.m = { a = 2, '*' = 1 }", 1),
-        ("on.user = false", 5),
-        ("cost = 0", 5),
-        ("per = ['m/entry'], cost.attr.m = { a = 2, '*' = 1 }", 5),
-    ] {
-        assert_eq!(compile_text(&text(more)).language(), language, "{more}");
     }
 }
 

@@ -178,12 +178,7 @@ fn read_placeholder(
         errors.push_with_help(ErrorCode::UnquotedText, span, message, help);
     }
     if let Some(reason) = empty_reason(placeholder, scope) {
-        errors.warn_since_language_4(
-            ErrorCode::Template,
-            span,
-            format!("`{{{inner}}}` is always empty"),
-            reason,
-        );
+        errors.warn(ErrorCode::Template, span, format!("`{{{inner}}}` is always empty"), reason);
     }
 
     Some(TemplatePart::Value { placeholder, placement })

@@ -71,17 +71,7 @@ impl OverrideRecord {
         layer_id(override_id(&self.api, &self.limit, self.key.as_deref()), self.layer)
     }
 
-    /// Returns whether the override targets an IP network. Releases up to data format 4 either
-    /// reject such an override, or accept it and apply it to no address.
-    pub fn is_for_network(&self, policy: &Policy) -> bool {
-        self.key.iter().flatten().any(|(_, value)| value.contains('/'))
-            && self
-                .targets(policy)
-                .is_ok_and(|all| all.iter().any(|target| target.network.is_some()))
-    }
-
-    /// Returns whether the override stops all denials of its API. Releases up to 0.6.0 reject such
-    /// an override, or list a stored one as not in effect.
+    /// Returns whether the override stops all denials of its API.
     pub fn is_allow(&self) -> bool {
         self.quota.as_deref() == Some(ALLOW)
     }

@@ -98,17 +98,7 @@ pub(crate) fn compile(
         start: text.start,
         identities,
         steps,
-        language: required_language(text, quote_mode),
     })
-}
-
-/// Returns the earliest version of the policy language that supports the test.
-fn required_language(text: &TestText, quote_mode: QuoteMode) -> u8 {
-    let mut actions = text.steps.iter().map(|step| &step.action);
-    if actions.any(|action| matches!(action, ActionText::Adjust { only: Some(_), .. })) {
-        return 8;
-    }
-    if quote_mode == QuoteMode::Literal { 1 } else { 5 }
 }
 
 /// Records a test's identity, along with the tier and attributes of its account.

@@ -51,7 +51,6 @@ steps = [
 "#;
     let report = run(text);
     assert_eq!(report.failed(), 0, "{}", render_report(&report));
-    assert_eq!(compile_text(text).language, 7);
 }
 
 #[test]
@@ -240,7 +239,7 @@ fn a_value_in_quotes_may_have_spaces() {
         (r#"user='say "hi" now' team=o'b"#, r#"<say "hi" now|o'b>"#),
     ]));
     let report = policy.run_tests();
-    assert_eq!((report.failed(), policy.language()), (0, 5), "{}", render_report(&report));
+    assert_eq!(report.failed(), 0, "{}", render_report(&report));
     let open = problems(&echo(&[(r#"user="Ada Lovelace"#, "")]));
     assert!(open[0].contains("`Lovelace` is not an attribute"), "{open:?}");
 }
@@ -253,7 +252,6 @@ fn quotes_are_text_in_a_test_that_does_not_need_them() {
     ]));
     let report = policy.run_tests();
     assert_eq!(report.failed(), 0, "{}", render_report(&report));
-    assert!(policy.language() < 5);
 }
 
 #[test]
@@ -272,7 +270,7 @@ fn quotes_always_delimit_carriers_and_declared_attributes() {
 }
 
 #[test]
-fn only_adjusts_one_link_and_needs_language_8() {
+fn only_adjusts_one_link() {
     let text = r#"schema = 1
 [api.a.limit]
 plan = { per = ["user"], calendar = "10/month", split = true, otherwise = "extra" }
@@ -288,12 +286,9 @@ steps = [
 "#;
     let report = run(text);
     assert_eq!(report.failed(), 0, "{}", render_report(&report));
-    assert_eq!(compile_text(text).language(), 8);
 
     let unset = text.replace("only = true", "only = false");
     assert_eq!(run(&unset.replace("plan = 2, extra = 16", "plan = 0, extra = 18")).failed(), 0);
-    assert_eq!(compile_text(&unset).language(), 8);
-    assert_eq!(compile_text(&text.replace(", only = true", "")).language(), 7);
 
     let misplaced = problems(&text.replace("cost = 15", "only = true"));
     assert!(misplaced[0].contains("`only` needs `adjust`"), "{misplaced:?}");

@@ -1,8 +1,7 @@
 //! Splits a test's request into words, allowing quoted values.
 //!
 //! In `GET / agent="a b"` the quotes delimit the value, but in `GET / etag="x"` they may be part of
-//! it. Delimiting quotes require version 5 of the policy language, so [`QuoteMode::detect`] selects
-//! them only for a test that needs them.
+//! it. [`QuoteMode::detect`] selects delimiting quotes only for a test that needs them.
 
 use crate::runtime::handle::Handle;
 

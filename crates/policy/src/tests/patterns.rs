@@ -78,22 +78,14 @@ fn every_recipe_passes_its_test() {
 }
 
 #[test]
-fn each_form_needs_language_8() {
-    for api in [
-        "class.c = ['/a/{id}']",
-        "deny = [{ when = { route = '/a/{id}.json' } }]",
-        "deny = [{ when = { n.max = 5 } }]",
-        "deny = [{ when = { n.regex = 'a' } }]",
-        "limit.l.fixed.route = { '/v{n}' = '1/s' }",
-        "limit.l.fixed.range.n = { '5' = '1/s', '*' = '2/s' }",
-        "limit.l = { fixed = '1/s', scale = { by = 'n', default = 1, max = 2 } }",
-        "attribute.n.header = 'X-N'",
-        "attribute.endpoint.ignore_case = false",
-        "subject.account = ['k']\n\
-         attribute.n = { claim = 'n', verified_by_gateway = true, account = true }",
+fn a_policy_knows_whether_a_route_has_braces() {
+    for (api, has_braces) in [
+        ("class.c = ['/a/{id}']", true),
+        ("deny = [{ when = { route = '/a/{id}.json' } }]", true),
+        ("class.c = ['/a/:id']", false),
     ] {
         let policy = compile_text(&text_of(&format!("{api}\nlimit.all.fixed = '1/s'")));
-        assert_eq!(policy.language(), 8, "{api}");
+        assert_eq!(policy.has_braced_routes(), has_braces, "{api}");
     }
 }
 

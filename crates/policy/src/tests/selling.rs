@@ -27,7 +27,6 @@ fn assert_passes(limits: &str, steps: &str) {
     let report = policy.run_tests();
     assert!(report.failed() == 0 && report.passed() > 0, "{}", render_report(&report));
     assert!(policy.warnings().is_empty(), "{:?}", policy.warnings());
-    assert_eq!(policy.language(), 7);
 }
 
 #[test]

@@ -71,8 +71,6 @@ pub(crate) struct AttributeText {
     pub(crate) is_only_number: bool,
     /// The value for accounts that have none.
     pub(crate) default: Option<Text>,
-    /// Whether the declaration has the key `bearer` or `account`, even if set to `false`.
-    pub(crate) needs_language_6: bool,
 }
 
 /// The part of an HTTP request that an attribute is extracted from.
@@ -163,9 +161,6 @@ fn read_attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeTex
     if is_account_attribute {
         check_account_attribute(name, origins.first().filter(|_| !is_verified), errors);
     }
-    if is_account_attribute && is_verified {
-        errors.require_language(8);
-    }
     if errors.len() == errors_before {
         if table.entries.is_empty() {
             let message = format!("attribute `{}` is empty", name.value);
@@ -174,7 +169,6 @@ fn read_attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeTex
         check_origins(name, &origins, is_verified, errors);
     }
 
-    let is_language_6_key = |entry: &TomlEntry| matches!(&*entry.key.value, "bearer" | "account");
     Some(AttributeText {
         is_only_number: false,
         name: name.clone(),
@@ -183,7 +177,6 @@ fn read_attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeTex
         ignores_case,
         is_account_attribute,
         default,
-        needs_language_6: table.entries.iter().any(is_language_6_key),
     })
 }
 
@@ -238,7 +231,7 @@ fn check_not_built_in(entry: &TomlEntry, errors: &mut Errors) {
     let is_only_case = matches!(&entry.node.value, TomlValue::Table(table)
         if table.entries.iter().all(|entry| entry.key.value == "ignore_case"));
     let help = match &*name.value {
-        ENDPOINT if is_only_case => return errors.require_language(8),
+        ENDPOINT if is_only_case => return,
         "ip" => {
             "customers could forge the address; the server gets it from the proxies in \
                  --http-trusted"
@@ -258,7 +251,6 @@ fn read_header(
 ) -> Option<Origin> {
     let name = read_source_name(table_reader, "header", INVALID_HEADER_CHARS, errors)?
         .to_ascii_lowercase();
-    errors.require_language(8);
 
     let span = attribute.span;
     match &*name {

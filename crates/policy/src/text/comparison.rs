@@ -61,7 +61,6 @@ pub(super) fn read_comparison(
             form: ComparisonForm::Text,
         });
     };
-    errors.require_language(8);
 
     let found = read_table_comparison(node, table, errors)?;
     let (description, help) = match (&found.form, key) {

@@ -206,8 +206,6 @@ impl LimitText {
 /// A limit's settings for split chains and prepaid balances.
 #[derive(Debug, Default)]
 pub(crate) struct PaymentText {
-    /// Whether `split` is present, even if it is `false`.
-    pub(crate) has_split_key: bool,
     /// The location of `split = true`, if this limit has it.
     pub(crate) split_span: Option<Span>,
     /// Whether the limit belongs to a split chain, or is a balance outside any chain. Set by

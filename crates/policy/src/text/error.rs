@@ -148,8 +148,8 @@ pub(crate) struct Errors {
     warnings: Vec<Diagnostic>,
     /// The number of errors, including those that were not stored.
     count: usize,
-    /// The lowest version of the policy language that supports the syntax seen so far.
-    pub(crate) language_min: u8,
+    /// Whether a route seen so far has a `{name}` parameter.
+    pub(crate) has_braced_routes: bool,
 }
 
 #[derive(Debug, PartialEq)]
@@ -191,23 +191,6 @@ impl Errors {
                 help: Some(help.into()),
             });
         }
-    }
-
-    /// Records that the policy needs at least this version of the policy language.
-    pub(crate) fn require_language(&mut self, version: u8) {
-        self.language_min = self.language_min.max(version);
-    }
-
-    /// Warns about a construct that is only accepted from language version 4 onwards.
-    pub(crate) fn warn_since_language_4(
-        &mut self,
-        code: ErrorCode,
-        span: Span,
-        message: impl Into<String>,
-        help: impl Into<String>,
-    ) {
-        self.require_language(4);
-        self.warn(code, span, message, help);
     }
 
     pub(crate) fn push_problem(&mut self, code: ErrorCode, span: Span, problem: TextProblem) {

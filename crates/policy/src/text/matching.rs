@@ -94,9 +94,7 @@ pub(crate) fn read_route(text: &Text, errors: &mut Errors) -> Option<RouteText> 
     warnings::check_route(text, errors);
     match Route::parse(&text.value) {
         Ok(route) => {
-            if text.value.contains('{') {
-                errors.require_language(8);
-            }
+            errors.has_braced_routes |= text.value.contains('{');
             lookalikes::check_route(text, errors);
             Some(RouteText { text: text.clone(), route })
         }

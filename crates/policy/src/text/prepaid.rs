@@ -23,7 +23,6 @@ pub(super) fn read_payment_settings(
 ) -> PaymentText {
     let mut payment = PaymentText::default();
     if let Some(entry) = table_reader.lookup("split") {
-        payment.has_split_key = true;
         match entry.node.value {
             TomlValue::Boolean(splits) => payment.split_span = splits.then_some(entry.key.span),
             _ => {

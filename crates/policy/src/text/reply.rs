@@ -118,12 +118,7 @@ fn read_from(role: Option<Text>, node: &TomlNode, errors: &mut Errors) -> FromTe
     // An empty list must still load, because the release with format 2 accepted it. Without a role,
     // it selects the binding limit.
     if matches!(&node.value, TomlValue::List(list) if list.is_empty()) {
-        errors.warn_since_language_4(
-            ErrorCode::Empty,
-            node.span,
-            NO_LIMIT,
-            "name a limit, or remove this key",
-        );
+        errors.warn(ErrorCode::Empty, node.span, NO_LIMIT, "name a limit, or remove this key");
         let binding = role.is_none().then(|| Text::synthetic(BINDING.to_owned(), node.span));
         return FromText { role, pick: Pick::First, limits: binding.into_iter().collect() };
     }

@@ -40,7 +40,6 @@ impl fmt::Display for ScaleText {
 }
 
 pub(super) fn read_scale(node: &TomlNode, errors: &mut Errors) -> Option<ScaleText> {
-    errors.require_language(8);
     let mut table_reader =
         TableReader::with_hints(read_table_with_help(node, HELP, errors)?, HINTS);
     let entries = ["by", "default", "max"].map(|key| table_reader.lookup(key));

@@ -95,7 +95,6 @@ fn read_selector<'t>(
             check_name("attribute", &attribute.key, errors);
             let list = read_entries(&attribute.node, errors);
             if word == "range" {
-                errors.require_language(8);
                 return Some((Selector::Range, attribute.key.clone(), list));
             }
             return Some((Selector::Attribute, attribute.key.clone(), list));

@@ -442,8 +442,8 @@ fn submit<F: FnMut() -> Now>(
             Ok(Unavailable(cause)) => requests.item_mut(index).reject(CheckError::Undecided(cause)),
             Ok(Log(command)) => {
                 requests.record_before_state(index, view.pinned, clock);
-                billing.prepare(requests, index, &command, clock.now(), &mut batch);
                 let item = requests.item(index);
+                billing.prepare(item, clock.now(), &mut batch);
                 deadline = item.deadline().into_iter().chain(deadline).min();
                 let number = batch.commands.len();
                 batch.push(command, item.operands());

@@ -108,7 +108,7 @@ impl<'a> DeferredWrites<'a> {
         // Read the version first, so that the log rejects the batch if the policy changes
         // meanwhile.
         let version = self.core.loaded().policy.log_version();
-        let Some(deferred_batch) = self.next_batch(log, is_log_healthy, now) else { return false };
+        let Some(deferred_batch) = self.next_batch(is_log_healthy, now) else { return false };
         let is_full = deferred_batch.is_full();
         let reply = (!deferred_batch.batch.commands.is_empty())
             .then(|| log.submit(&deferred_batch.batch, version, None, None));
@@ -122,12 +122,7 @@ impl<'a> DeferredWrites<'a> {
         result.is_ok() && is_full
     }
 
-    fn next_batch(
-        self,
-        log: &dyn Consensus,
-        is_log_healthy: bool,
-        now: Now,
-    ) -> Option<DeferredBatch> {
+    fn next_batch(self, is_log_healthy: bool, now: Now) -> Option<DeferredBatch> {
         let loaded = self.core.loaded();
         let window_of = |id| {
             let (_, limit) = loaded.policy.api_limits().find(|(_, limit)| limit.id == id)?;
@@ -144,12 +139,7 @@ impl<'a> DeferredWrites<'a> {
         if !is_log_healthy {
             return None;
         }
-        Some(local.begin_flush(
-            self.core.state.totals(),
-            log.supports_deferred_charges(),
-            now,
-            window_of,
-        ))
+        Some(local.begin_flush(self.core.state.totals(), now, window_of))
     }
 
     /// Waits until writes may have been deferred. Returns immediately if that has happened since

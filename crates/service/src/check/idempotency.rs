@@ -6,18 +6,15 @@
 use core::num::NonZeroU32;
 use std::sync::OnceLock;
 
-use tollkeeper_engine::batch::SubmitError;
 use tollkeeper_engine::billing::totals::to_epoch_secs;
 use tollkeeper_engine::charge::Amend;
 use tollkeeper_engine::key::KeySpace;
-use tollkeeper_engine::rules;
 use tollkeeper_engine::session::{IdempotencyKey, IdempotencyTtls, RequestId};
 use tollkeeper_engine::time::{Nanos, Timestamp, UtcTime};
 use tollkeeper_policy::Handle;
 
 use crate::Core;
 
-use super::error::CheckError;
 use super::request::{Operation, Requests, fingerprint};
 
 /// The maximum length of a caller-chosen idempotency key.
@@ -45,9 +42,6 @@ pub enum BadChargeTime {
     /// Caller: no total can contain that time.
     #[error("the time of the charge is in the future, or more than ten years ago")]
     OutOfRange,
-    /// Operator: a cluster member does not support refunds with a time.
-    #[error("{}", SubmitError::UnsupportedByMember.describe())]
-    OutdatedNode,
 }
 
 /// The part of the service that attaches idempotency keys to requests, and times to refunds.
@@ -66,12 +60,6 @@ impl Idempotency<'_> {
 
     /// Attaches an idempotency key, scoped to the principal and API, to the request at `index`. A
     /// peek ignores the key.
-    ///
-    /// `index` must be the last request, because an error removes all requests from `index` on.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a cluster member may be too old to support caller-chosen keys.
     #[inline(never)]
     pub fn set_key(
         self,
@@ -79,12 +67,7 @@ impl Idempotency<'_> {
         index: usize,
         handle: &Handle,
         chosen: RawIdempotencyKey<'_>,
-    ) -> Result<(), CheckError> {
-        if self.core.state.rules_version() < rules::IDEMPOTENCY_KEYS {
-            requests.remove_last(index);
-            return Err(CheckError::Undecided(SubmitError::UnsupportedByMember));
-        }
-
+    ) {
         let space = self.key_space;
         let principal = chosen.principal.as_bytes();
         let hash = space
@@ -109,7 +92,6 @@ impl Idempotency<'_> {
         });
 
         requests.item_mut(index).set_chosen_id(chosen);
-        Ok(())
     }
 
     /// Returns an adjustment that adds `by` units, or refunds units if `by` is negative. `charged`
@@ -126,9 +108,6 @@ impl Idempotency<'_> {
         }
         if charged - now.calendar() > CLOCK_SKEW_MAX || now.calendar() - charged > AGE_MAX {
             return Err(BadChargeTime::OutOfRange);
-        }
-        if self.core.state.rules_version() < rules::CORRECTION_TIMES {
-            return Err(BadChargeTime::OutdatedNode);
         }
 
         // `charged_at` is in cluster time, which refills quotas. `charged_second` is the same

@@ -26,7 +26,6 @@ use tollkeeper_engine::local::{
     CountMode, LocalAdmission, LocalCharge, LocalFallback, LocalStats, LocalTime, Resolution,
     UnchargedReason,
 };
-use tollkeeper_engine::rules;
 use tollkeeper_engine::session::{RequestId, SessionError};
 use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::time::{Nanos, Now};
@@ -370,9 +369,10 @@ impl FallbackDecider<'_> {
                 let mut fill = charge.quota.with_units(known.fill, units, now);
                 // For a balance, only the reading's quota contains the available units.
                 let charge = Charge { quota: known.quota, ..*charge };
-                let has_holds = charge.on.split_chain().is_some()
-                    && self.core.state.rules_version() >= rules::HOLDS;
-                let held = has_holds.then(|| self.core.state.held(&charge, view.pinned, now));
+                let held = charge
+                    .on
+                    .split_chain()
+                    .map(|_| self.core.state.held(&charge, view.pinned, now));
                 if let Fill::Level { used } = &mut fill {
                     // The reading of a balance includes its holds.
                     *used = used.saturating_sub(held.unwrap_or(0));

@@ -254,7 +254,7 @@ impl DeferredWrites<'_> {
 
         let mut batch = CommandBatch::default();
         for correction in &corrections {
-            correction.push_to(&mut batch, totals);
+            correction.push_to(&mut batch);
         }
         self.core.state.apply_batch(
             &batch,

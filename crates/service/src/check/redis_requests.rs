@@ -16,12 +16,10 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tollkeeper_engine::batch::{ANY_POLICY, Command, CommandBatch, Outcome, Outcomes, SubmitError};
-use tollkeeper_engine::rules;
 use tollkeeper_engine::store::{ClearId, StoreReply};
 use tollkeeper_engine::time::Now;
 use tollkeeper_redis::early::{CommitStatus, ReplyTiming};
 use tollkeeper_redis::evaluator::EvaluationMode;
-use tollkeeper_redis::legacy::format_3_calls::Format3Calls;
 use tollkeeper_redis::request::{AtomicUnit, ResponsePart};
 use tollkeeper_redis::{known, slow_thread, unit};
 
@@ -224,9 +222,6 @@ impl StoreRequest {
     }
 
     /// Submits the units to the leader, and retries if nothing was evaluated.
-    ///
-    /// Uses format 3 calls while a member is too old for anything newer, but only until the first
-    /// effects record has been applied.
     async fn execute_via_log(
         &mut self,
         service: &Service,
@@ -234,30 +229,13 @@ impl StoreRequest {
     ) -> Result<ClearId, SubmitError> {
         let rest = &self.units[self.replied_offset..];
         let bytes_max = service.memory().redis_bytes_max();
-        let mut has_older_node =
-            service.state.rules_version() < rules::UNITS && consensus.outdated_member().is_some();
         for _ in 0..ATTEMPTS_MAX {
-            let applied = if has_older_node && service.state.store().serials().applied == 0 {
-                let calls = Format3Calls::new(rest);
-                let command = Command::Call { bytes: calls.bytes.len() as u32, bytes_max };
-                let policy = service.policy.load().policy.log_version();
-                let applied = submit(consensus, command, calls.bytes.clone(), policy).await;
-                applied.map(|(clear, Outcomes { call_outcomes, mut reply, .. })| {
-                    calls.write_response(&call_outcomes, &mut reply);
-                    (clear, reply)
-                })
-            } else {
-                let command = Command::Evaluate { bytes: rest.len() as u32, bytes_max };
-                let applied = submit(consensus, command, rest.to_vec(), ANY_POLICY).await;
-                applied.map(|(clear, outcomes)| (clear, outcomes.reply))
-            };
-
-            match applied {
-                Ok((clear, reply)) if !reply.is_empty() => {
+            let command = Command::Evaluate { bytes: rest.len() as u32, bytes_max };
+            match submit(consensus, command, rest.to_vec()).await {
+                Ok((clear, Outcomes { reply, .. })) if !reply.is_empty() => {
                     self.response = reply;
                     return Ok(clear);
                 }
-                Err(SubmitError::UnsupportedByMember) if !has_older_node => has_older_node = true,
                 Ok(_) | Err(SubmitError::StalePolicy) => {}
                 Err(cause) => return Err(cause),
             }
@@ -271,9 +249,9 @@ async fn submit(
     consensus: &dyn Consensus,
     command: Command,
     bytes: Vec<u8>,
-    policy: u64,
 ) -> Result<(ClearId, Outcomes), SubmitError> {
-    let mut reply = consensus.submit(&CommandBatch::for_store(command, bytes), policy, None, None);
+    let mut reply =
+        consensus.submit(&CommandBatch::for_store(command, bytes), ANY_POLICY, None, None);
     let mut relay_poller = RelayPoller::default();
     let reply = poll_fn(|context| relay_poller.poll(&mut reply, context));
 

@@ -266,11 +266,6 @@ impl Requests {
         &self.charges
     }
 
-    /// Returns the charges of one item, to adapt them to an older rules version.
-    pub(super) fn charges_mut(&mut self, index: usize) -> &mut [Charge] {
-        &mut self.charges[self.items[index].charges.clone()]
-    }
-
     /// Sets the rate of one part of a check or amendment, before the item is resolved. An amendment
     /// has only part 0.
     pub fn set_rate(&mut self, index: usize, part: usize, rate: RequestRate) {

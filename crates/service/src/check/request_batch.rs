@@ -18,8 +18,7 @@ use tollkeeper_policy::{Handle, Principals, RenderedReply};
 
 use crate::observe::tail::Caller;
 use crate::{
-    CheckError, DISCONNECTED_EARLY, LoadedPolicy, RawIdempotencyKey, Service, TokenValidity,
-    UnservedCause,
+    DISCONNECTED_EARLY, LoadedPolicy, RawIdempotencyKey, Service, TokenValidity, UnservedCause,
 };
 
 use super::decide::Decider;
@@ -197,17 +196,9 @@ impl RequestBatch {
     }
 
     /// Sets the idempotency key of the item that was added last.
-    ///
-    /// # Errors
-    ///
-    /// See [`Idempotency::set_key`](super::Idempotency::set_key).
-    pub fn set_last_idempotency_key(
-        &mut self,
-        handle: &Handle,
-        key: RawIdempotencyKey<'_>,
-    ) -> Result<(), CheckError> {
+    pub fn set_last_idempotency_key(&mut self, handle: &Handle, key: RawIdempotencyKey<'_>) {
         let index = self.len() - 1;
-        self.service().idempotency().set_key(self, index, handle, key)
+        self.service().idempotency().set_key(self, index, handle, key);
     }
 
     /// Resolves all items and decides them in order, as of the same time. Waits for the log or the

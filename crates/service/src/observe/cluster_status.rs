@@ -57,6 +57,8 @@ pub struct ClusterStatus {
     pub priority_transfer: Option<PriorityTransfer>,
     pub nodes: Vec<MemberStatus>,
     pub counts: ClusterCounts,
+    /// The apply version that is active as of the last applied entry. `None` from release 0.7.0.
+    pub active_version: Option<u8>,
 }
 
 /// The next transfer to a voter of higher priority, and what the leader is waiting for.
@@ -100,7 +102,7 @@ pub struct MemberStatus {
     /// Whether the member runs with `--redis-reply early`.
     pub replies_early: Option<bool>,
     pub leader_priority: Option<u8>,
-    /// The address of the member's admin port. `None` for releases up to 0.5.0.
+    /// The address of the member's admin port.
     pub admin: Option<String>,
     /// Set if the member reports that it is not ready, is stopping, or has a disk alarm.
     pub problem: Option<String>,

@@ -9,7 +9,7 @@ use tollkeeper_engine::batch::SubmitError;
 use tollkeeper_policy::{OperatorChange, batches};
 
 use crate::observe::audit::Author;
-use crate::{Core, GatedChange, LoadedPolicy, Service};
+use crate::{Core, LoadedPolicy, Service};
 
 use super::change_queue::PendingSave;
 use super::records::InvalidChange;
@@ -27,16 +27,8 @@ pub struct BulkRows<'a> {
 impl BulkRows<'_> {
     /// Reports what applying `rows` would do, without changing anything.
     pub async fn check(self, rows: Vec<Row>) -> Result<RowsReport, RowsError> {
-        // An export starts by checking an empty list. That must work even if a member does not
-        // support batches, so the read barrier is skipped in that case.
-        if !rows.is_empty() || self.service.peers().upgrade_blocker(GatedChange::Batch).is_none() {
-            self.submitter.read_barrier().await?;
-        }
-        let (report, changes) = self.plan(rows).await?;
-        if report.is_valid() {
-            self.submitter.check_members_support(&changes)?;
-        }
-        Ok(report)
+        self.submitter.read_barrier().await?;
+        Ok(self.plan(rows).await?.0)
     }
 
     /// Applies `rows`, unless the returned report has an invalid row.
@@ -48,7 +40,6 @@ impl BulkRows<'_> {
         if !report.is_valid() {
             return Ok(report);
         }
-        self.submitter.check_members_support(&changes)?;
         self.submitter.admit_records(report.growth)?;
 
         let mut lines = AuditLines::new(self.submitter, by, changes.len());

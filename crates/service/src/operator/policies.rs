@@ -16,7 +16,6 @@ use std::time::Duration;
 use tollkeeper_engine::billing::BillingCommand;
 use tollkeeper_engine::billing::totals::TotalsEvent;
 use tollkeeper_engine::growth_budget::GrowthBudget;
-use tollkeeper_engine::rules;
 use tollkeeper_engine::time::{Now, UtcTime};
 use tollkeeper_platform::metrics::cells::Cells;
 use tollkeeper_policy::{
@@ -27,8 +26,8 @@ use tollkeeper_policy::{
 use crate::headroom::RefusedKeys;
 use crate::observe::activity::{Activity, OutcomeSample};
 use crate::{
-    AuditLog, ChangeReply, ClusterError, Core, GatedChange, LoadedPolicy, PolicyHistory,
-    PolicySubmission, cap_limits, configure_billing, lock,
+    AuditLog, ChangeReply, ClusterError, Core, LoadedPolicy, PolicyHistory, PolicySubmission,
+    cap_limits, configure_billing, lock,
 };
 
 use super::billing::orphans::{OrphanedBalances, check_balances};
@@ -282,16 +281,5 @@ impl Policies<'_> {
     /// Publishes the history after a policy change, which the caller must serialize.
     pub fn set_history(self, history: PolicyHistory) {
         *lock(&self.operator.policy_history) = history;
-    }
-
-    /// Returns whether all nodes sample keys and record watches. A cluster's log must have
-    /// established that.
-    pub fn supports_watches(self) -> bool {
-        !self.core.is_in_cluster() || self.core.state.rules_version() >= rules::GRACE_PERIOD
-    }
-
-    /// Describes the member that keeps a cluster from recording a history, if there is one.
-    pub fn history_blocker(self) -> Option<String> {
-        self.core.peers().upgrade_blocker(GatedChange::PolicyHistory)
     }
 }

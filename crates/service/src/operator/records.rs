@@ -25,7 +25,7 @@ use crate::{Core, LoadedPolicy, NodeError};
 use super::OperatorContext;
 use super::change_queue::{ChangeBatch, ChangeQueue, NoCapacity, PendingSave};
 use super::growth::CapacityError;
-use super::legacy::{NeedsUpgrade, check_for_older_nodes};
+use super::legacy::needs_batch;
 use super::record_rules::{RecordError, check_identity, check_override, find_api};
 use super::rows::{ROWS_MAX, RowError};
 
@@ -55,7 +55,7 @@ pub enum ChangeError {
     DiskFull(NoCapacity),
 }
 
-/// The reason why a change is invalid. An `obstacle` comes from [`crate::Peers::upgrade_blocker`].
+/// The reason why a change is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidChange {
     #[error(transparent)]
@@ -81,14 +81,8 @@ pub enum InvalidChange {
     NoAdminLeft,
     #[error("a new policy has removed the prepaid limit")]
     PrepaidLimitRemoved,
-    #[error(transparent)]
-    NeedsUpgrade(NeedsUpgrade),
-    #[error("{cause}: {obstacle}")]
-    RowNeedsUpgrade { cause: NeedsUpgrade, obstacle: String },
-    #[error("prepaid credits need version 0.4.0 on all nodes: {obstacle}")]
-    CreditsNeedUpgrade { obstacle: String },
-    #[error("{obstacle}")]
-    OutdatedMember { obstacle: String },
+    #[error("this change is valid only in a batch")]
+    NeedsBatch,
     #[error(transparent)]
     RefusedByCluster(NodeError),
 }
@@ -141,8 +135,9 @@ impl Records<'_> {
             }
             change => {
                 let result = apply(change)?;
-                // Older nodes may also apply a change that is not in a batch.
-                check_for_older_nodes(&loaded, change, 0).map_err(InvalidChange::NeedsUpgrade)?;
+                if needs_batch(&loaded, change) {
+                    return Err(InvalidChange::NeedsBatch.into());
+                }
                 result
             }
         };

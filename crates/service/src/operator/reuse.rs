@@ -14,7 +14,7 @@ use super::policies::Policies;
 const _: () = assert!(METRIC_APIS_MAX == APIS_MAX - 1);
 
 impl Policies<'_> {
-    /// Frees ids for the new limits of `next`. Does nothing until all members support id reuse.
+    /// Frees ids for the new limits of `next`. Entries of earlier rules free none.
     pub(super) fn reclaim_ids(
         self,
         id_registry: &mut IdRegistry,

@@ -1,12 +1,10 @@
 //! Submits operator changes and records them in the audit log.
 //!
 //! A standalone node applies a change directly, and a cluster node proposes it to the Raft log.
-//! During a rolling upgrade, a change that an older member cannot apply is adapted or refused.
 //!
 //! | request | submitted as | audit log |
 //! | --- | --- | --- |
-//! | one row that format 3 nodes support | individual changes | one line per change |
-//! | any other single row | one batch | one line per change |
+//! | one row | one batch | one line per change |
 //! | several rows | a sequence of small batches | one line per change, or a summary |
 //!
 //! Each node resolves checks by its own copy of the records. A request with rows therefore ends
@@ -19,20 +17,16 @@ use tollkeeper_policy::{ChangeResult, OperatorChange, StoredOverride};
 
 use crate::budget::MemoryBudget;
 use crate::observe::audit::{AuditEntry, Author, ChangeText};
-use crate::{AuditLog, Core, GatedChange, LoadedPolicy};
+use crate::{AuditLog, Core};
 
 use super::audit_text::{describe, in_doubt_text, label};
 use super::change_queue::{NotSaved, PendingSave};
-use super::legacy::check_for_older_nodes;
 use super::records::{AppliedChange, ChangeError, InvalidChange, Records};
 use super::rows::{LayerSelector, PlanMode, Row, RowPlan};
 use super::transitions::Transitions;
 
 /// A request with more changes than this gets a summary instead of one audit line per change.
 const LINES_MAX: usize = 20;
-
-/// A margin for records that other requests may add before a change is applied.
-const IN_FLIGHT_CHANGES_MAX: usize = 2000;
 
 /// The reason why rows or a change failed. Some changes may still have been applied.
 #[derive(Debug)]
@@ -60,8 +54,6 @@ impl From<InvalidChange> for RowsError {
 pub struct AppliedRow {
     /// The result of the row's first change, which is for the record that the row names.
     pub result: ChangeResult,
-    /// Explains why a tier was recorded only for the identity, and not for its account.
-    pub note: Option<String>,
     /// See `RowReport::warning`.
     pub warning: Option<String>,
     /// The overrides that the row replaced or removed, according to this node.
@@ -85,10 +77,7 @@ pub struct Submitter<'a> {
 impl Submitter<'_> {
     /// Waits until this node has applied every committed change, by submitting an empty batch.
     /// Planning against stale records could skip a necessary change.
-    ///
-    /// Fails if a member does not support batches.
     pub(super) async fn read_barrier(self) -> Result<(), RowsError> {
-        self.require_member_support(GatedChange::Batch)?;
         if self.core.cluster_control().is_ok() {
             drop(self.submit(OperatorChange::Batch(Vec::new())).await?);
         }
@@ -97,9 +86,11 @@ impl Submitter<'_> {
 
     /// Applies one row, and waits until the result is durable and in force.
     pub async fn apply_row(self, by: Author, row: Row) -> Result<AppliedRow, RowsError> {
-        let row = self.adapt_to_members(row).await;
-        if row.may_move_windows(&self.core.policy.load().policy) {
-            // Planning the transitions needs the account's latest usage.
+        // Choosing a free layer needs the latest overrides, and planning the transitions needs the
+        // account's latest usage.
+        if matches!(row, Row::SetOverride(_, LayerSelector::Top))
+            || row.may_move_windows(&self.core.policy.load().policy)
+        {
             self.read_barrier().await?;
         }
 
@@ -116,22 +107,18 @@ impl Submitter<'_> {
             add_note(&mut warning, transition_warning);
         }
 
-        let replaced = core::mem::take(&mut plan.replaced);
-        let (changes, transition_warning) = self.compatible_changes(plan, &loaded)?;
-        let mut results = Vec::new();
-        for change in changes {
-            match self.apply_change(by.clone(), change).await? {
-                ChangeResult::Batch(parts) => results.extend(parts),
-                result => results.push(result),
-            }
-        }
+        self.admit_records(plan.growth)?;
+        let changes = plan.changes.into_iter().map(|(change, _)| change).collect();
+        let results = match self.apply_change(by, OperatorChange::Batch(changes)).await? {
+            ChangeResult::Batch(results) => results,
+            result => vec![result],
+        };
 
         let result = results.into_iter().reduce(merge_alternate_spelling);
         Ok(AppliedRow {
             result: result.unwrap_or(ChangeResult::Batch(Vec::new())),
-            note: transition_warning,
             warning,
-            replaced,
+            replaced: plan.replaced,
             unconfirmed: self.confirm_changes().await?,
         })
     }
@@ -143,84 +130,6 @@ impl Submitter<'_> {
         // This fails only if the node is stopping.
         let confirmed = cluster.confirm_changes().await;
         confirmed.map_err(|_| RowsError::Undecided(SubmitError::UnknownOutcome))
-    }
-
-    /// Turns a stacked override into a base override if a member does not support stacking and
-    /// nothing would be replaced.
-    async fn adapt_to_members(self, row: Row) -> Row {
-        let Row::SetOverride(record, LayerSelector::Top) = row else { return row };
-        // Choosing a free layer needs up-to-date records. If the barrier fails, the change itself
-        // fails too, so the error is not lost.
-        let _ = self.read_barrier().await;
-        let loaded = self.core.policy.load();
-        let mut plan = RowPlan::new(&loaded, PlanMode::All);
-        let takes_lowest_layer = self.core.peers().upgrade_blocker(GatedChange::Override).is_some()
-            && plan.add(Row::SetOverride(record.clone(), LayerSelector::All)).is_ok()
-            && plan.replaced.is_empty();
-        Row::SetOverride(
-            record,
-            if takes_lowest_layer { LayerSelector::All } else { LayerSelector::Top },
-        )
-    }
-
-    pub(super) fn require_member_support(self, change: GatedChange) -> Result<(), RowsError> {
-        match self.core.peers().upgrade_blocker(change) {
-            Some(obstacle) => Err(InvalidChange::OutdatedMember { obstacle }.into()),
-            None => Ok(()),
-        }
-    }
-
-    /// Fails if `changes` include a kind of override that a member does not support.
-    pub(super) fn check_members_support(self, changes: &WeightedChanges) -> Result<(), RowsError> {
-        if changes.iter().any(|(change, _)| change.sets_allow_override()) {
-            self.require_member_support(GatedChange::AllowOverride)?;
-        }
-        let Err(refusal) = self.require_member_support(GatedChange::Override) else {
-            return Ok(());
-        };
-        let policy = &self.core.policy.load().policy;
-        let is_newer = |change: &OperatorChange| match change {
-            OperatorChange::SetOverride(record) if record.is_for_network(policy) => true,
-            change => change.is_stacked_override(),
-        };
-        if changes.iter().any(|(change, _)| is_newer(change)) { Err(refusal) } else { Ok(()) }
-    }
-
-    /// Admits `plan` and returns its changes in a form that all members can apply, with a note if
-    /// the meaning had to change.
-    fn compatible_changes(
-        self,
-        plan: RowPlan<'_>,
-        loaded: &LoadedPolicy,
-    ) -> Result<(Vec<OperatorChange>, Option<String>), RowsError> {
-        self.check_members_support(&plan.changes)?;
-        self.admit_records(plan.growth)?;
-
-        let mut changes: Vec<_> = plan.changes.into_iter().map(|(change, _)| change).collect();
-        let check = |changes: &[OperatorChange], others| {
-            changes.iter().try_for_each(|change| check_for_older_nodes(loaded, change, others))
-        };
-        if check(&changes, IN_FLIGHT_CHANGES_MAX).is_ok() {
-            return Ok((changes, None));
-        }
-        let Some(obstacle) = self.core.peers().upgrade_blocker(GatedChange::Batch) else {
-            return Ok((vec![OperatorChange::Batch(changes)], None));
-        };
-
-        let mut warning = None;
-        // Older members have no account records, so store the tier on the identity.
-        if let [OperatorChange::PutIdentity(identity), .., OperatorChange::PutIdentity(account)] =
-            &mut changes[..]
-            && plan.growth.accounts > 0
-        {
-            identity.account.tier = account.account.tier.take();
-            changes.pop();
-            warning = Some(format!(
-                "the tier applies only to this identity, not to its account: {obstacle}"
-            ));
-        }
-        check(&changes, 0).map_err(|cause| InvalidChange::RowNeedsUpgrade { cause, obstacle })?;
-        Ok((changes, warning))
     }
 
     /// Submits and audits `change`, and waits until it is durable.

@@ -21,7 +21,6 @@ use std::collections::{BTreeSet, HashSet};
 use tollkeeper_engine::billing::totals::{PAGES, SeriesId, page_of};
 use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::kinds::Boundaries;
-use tollkeeper_engine::rules;
 use tollkeeper_engine::time::{Now, SECOND, UtcTime};
 use tollkeeper_policy::{
     Account, AttributeChange, CurrentWindow, Identities, Identity, OperatorChange, Scratch,
@@ -60,7 +59,6 @@ impl Transitions {
             used_series: OnceCell::new(),
         };
         let context = loaded.context(usage.now);
-        let has_legacy_rules = core.state.rules_version() < rules::BILLING;
 
         let mut planned = Self::default();
         let mut scratch = Scratch::default();
@@ -77,18 +75,11 @@ impl Transitions {
                     continue;
                 };
                 let limits = current.limits.join(", ");
-                if has_legacy_rules {
-                    times.push(format!(
-                        "for {limits} immediately, because not all nodes are upgraded: the \
-                         account may get a second quota, and totals that overlap"
-                    ));
-                } else {
-                    planned.record(current.transition_record(used_until), &loaded.identities);
-                    times.push(format!(
-                        "for {limits} {}",
-                        effective_time_text(current.boundaries(), used_until)
-                    ));
-                }
+                planned.record(current.transition_record(used_until), &loaded.identities);
+                times.push(format!(
+                    "for {limits} {}",
+                    effective_time_text(current.boundaries(), used_until)
+                ));
             }
             if !times.is_empty() {
                 let times = times.join(", and ");

@@ -68,10 +68,6 @@ impl WriteOffs<'_> {
         };
 
         match self.core.log() {
-            // Shares have no bound while a member runs an older release.
-            Some(_) if self.core.state.outstanding_shares().bound().is_none() => {
-                return Err(ForgiveError::Undecided(SubmitError::UnsupportedByMember));
-            }
             Some(log) => {
                 let result = log.submit(&batch, policy_version, None, None).await;
                 result

@@ -14,8 +14,6 @@ use tollkeeper_engine::reservation::ReservationId;
 use crate::invariants::billing_model::{BillingModel, CallTerms, LinkUnits, Quotas};
 use crate::invariants::totals::TotalsViolation;
 
-pub(crate) const HOLD_INVARIANT_VIOLATED: &str = "the bill differs from that of the calculator";
-
 /// What one customer's bill must be, according to the responses that the customer received.
 #[derive(Debug, Default)]
 pub(crate) struct CustomerModel {
@@ -160,7 +158,7 @@ impl CustomerModel {
             || lines != billing_model.statement(second)
             || balance.debt() != billing_model.debt
         {
-            HOLD_INVARIANT_VIOLATED
+            "the bill differs from that of the calculator"
         } else if self.stays_within_plan && credits + overage > 0 {
             "a customer within the plan pays more"
         } else if billing_model.overdrawn > self.overdrawn_max {

@@ -2,7 +2,6 @@
 
 use tollkeeper_cluster::Host;
 use tollkeeper_engine::billing::totals::{Gap, GapCause, Span, Window, to_epoch_secs};
-use tollkeeper_engine::rules;
 
 use crate::invariants::totals::TotalsViolation;
 use crate::refund_clients::{Customer, Race, RefundClients};
@@ -17,10 +16,9 @@ impl World {
         self.refund_clients = Some(RefundClients::new(self.random.fork(), has_credits));
     }
 
-    pub(crate) fn has_activated_format_8(&self) -> bool {
-        let mut running = self.nodes.iter().flat_map(|node| &node.process);
-        running
-            .any(|up| up.now().is_some() && up.host.state().rules_version() >= rules::CORRECTIONS)
+    /// Returns whether a running node has the cluster's time.
+    pub(crate) fn has_time(&self) -> bool {
+        self.nodes.iter().flat_map(|node| &node.process).any(|up| up.now().is_some())
     }
 
     pub(super) fn check_refunds(&mut self) -> Result<(), TotalsViolation> {

@@ -44,12 +44,6 @@ impl World {
         self.subscribers = subscribers;
     }
 
-    /// Returns whether every member supports holds. Without holds, totals include the estimates of
-    /// open calls.
-    pub(crate) fn expects_holds(&self) -> bool {
-        self.nodes.iter().all(|node| node.protocol.is_none())
-    }
-
     /// Checks a subscriber's bill at the node that has just replied to the subscriber.
     pub(crate) fn check_bill(&mut self, subscriber: &Subscriber, node: usize) {
         let Some(process) = &self.nodes[node].process else { return };

@@ -7,10 +7,6 @@ const BITS: [u8; 7] = [0, 0x80, 0x40, 0x20, 0x10, 0x08, 0x04];
 /// The last language that has a bit.
 pub(super) const LAST_LANGUAGE: u8 = BITS.len() as u8;
 
-pub(super) fn language_bit(language: u8) -> Option<u8> {
-    BITS.get(usize::from(language.checked_sub(1)?)).copied()
-}
-
 pub(super) fn decode_language(first: u8) -> u8 {
     let index = BITS.iter().rposition(|bit| first & bit != 0).unwrap_or(0);
     index as u8 + 1

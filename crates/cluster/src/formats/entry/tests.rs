@@ -14,7 +14,6 @@ use tollkeeper_engine::store::Call;
 use tollkeeper_engine::time::{Nanos, Now, Timestamp, UtcTime, WindowTime};
 
 use crate::formats::command_batch::has_other_window;
-use crate::formats::versions::CLOCK_APPLY_VERSION;
 
 use super::*;
 
@@ -289,7 +288,7 @@ fn times_out_of_range_are_refused() {
     let decode = |[time, utc, to]: [u64; 3]| {
         let now = Now::new(Timestamp::from_nanos(time), UtcTime::from_nanos(utc));
         let action = Action::SetClock(UtcTime::from_nanos(to));
-        EntryData::decode(EntryData { now, apply_version: CLOCK_APPLY_VERSION, action }.encode())
+        EntryData::decode(EntryData { now, apply_version: APPLY_VERSION_MAX, action }.encode())
     };
     assert!(decode([TIME_NANOS_MAX; 3]).is_ok());
     let late = TIME_NANOS_MAX + 1;

@@ -127,8 +127,6 @@ pub enum RefusalReason {
     WrongNode = 4,
     /// Both ends have the same node id.
     Itself = 5,
-    /// The acceptor could not save the cluster id. Only releases before 0.4.0 send this reason.
-    Unready = 7,
     /// The dialer was removed from the cluster.
     Removed = 8,
 }
@@ -154,8 +152,7 @@ pub struct HandshakeRefusal {
     pub detail: String,
 }
 
-/// The suffix of `detail` when a leader refuses a removed node. It is not a separate reason,
-/// because releases before 0.4.0 could not decode one.
+/// The suffix of `detail` when a leader refuses a removed node.
 const CONFIRMED: &str = " (confirmed by the leader)";
 
 impl HandshakeRefusal {
@@ -306,7 +303,6 @@ pub(crate) fn read_refusal(mut body: &[u8]) -> Result<HandshakeRefusal, WireErro
         3 => RefusalReason::Name,
         4 => RefusalReason::WrongNode,
         5 => RefusalReason::Itself,
-        7 => RefusalReason::Unready,
         8 => RefusalReason::Removed,
         other => {
             return Err(invalid_body(

@@ -249,9 +249,8 @@ where
 
         // Ignore a commit that names another leader's entry. openraft takes the minimum of the
         // commit and its own last log id, comparing leaders first, so an old leader with a high
-        // index would name an entry that does not exist. Also, a deposed leader on release 0.3.0 or
-        // earlier may relay its successor's commit. Nothing is lost, because a leader commits older
-        // entries together with its own first entry.
+        // index would name an entry that does not exist. Nothing is lost, because a leader commits
+        // older entries together with its own first entry.
         request.leader_commit = request.leader_commit.filter(|commit| commit.leader_id == leader);
         for entry in &request.entries {
             if let EntryPayload::Normal(EncodedEntry(data)) = &entry.payload {

@@ -10,8 +10,8 @@ use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::formats::versions::PROTOCOL_MAX;
-use crate::formats::wire::{self, FrameKind, Hello, Purpose, RefusalReason, UsedBy};
+use crate::formats::versions::{PROTOCOL_MAX, PROTOCOL_MIN};
+use crate::formats::wire::{self, FrameKind, Hello, Introduction, Purpose, RefusalReason, UsedBy};
 use crate::peer::NO_CLUSTER;
 use crate::peer::handshake::check_hello;
 use crate::types::STABLE_NODE_ID_MODULUS;
@@ -20,8 +20,8 @@ use super::node::{CLUSTER, Node, until};
 
 pub(super) fn hello() -> Hello {
     Hello {
-        version_min: 2,
-        version_max: 2,
+        version_min: PROTOCOL_MIN,
+        version_max: PROTOCOL_MIN,
         cluster: CLUSTER,
         name: "test".to_owned(),
         from: 2,
@@ -37,13 +37,22 @@ pub(super) async fn connect(node: &Node, hello: &Hello) -> (TcpStream, wire::Fra
     let mut stream = TcpStream::connect(&node.member.peer).await.unwrap();
     stream.write_all(&out).await.unwrap();
     let mut input = BytesMut::new();
+    let answer = read(&mut stream, &mut input, &[FrameKind::Welcome, FrameKind::Refusal]).await;
+    if answer.kind == FrameKind::Welcome {
+        read(&mut stream, &mut input, &[FrameKind::Introduction]).await;
+        out.clear();
+        wire::put_introduction(&Introduction::default(), &mut out).unwrap();
+        stream.write_all(&out).await.unwrap();
+    }
+    (stream, answer)
+}
+
+async fn read(stream: &mut TcpStream, input: &mut BytesMut, kinds: &[FrameKind]) -> wire::Frame {
     loop {
-        if let Some(frame) =
-            wire::read_frame(&mut input, &[FrameKind::Welcome, FrameKind::Refusal]).unwrap()
-        {
-            return (stream, frame);
+        if let Some(frame) = wire::read_frame(input, kinds).unwrap() {
+            return frame;
         }
-        assert!(stream.read_buf(&mut input).await.unwrap() > 0, "no answer to {hello:?}");
+        assert!(stream.read_buf(input).await.unwrap() > 0, "no frame of {kinds:?}");
     }
 }
 
@@ -67,9 +76,9 @@ async fn a_refused_node_learns_nothing() {
         // Only a node that knows everything else is told this.
         (Hello { version_min: 70, version_max: 90, ..hello() }, RefusalReason::Version, "70 to 90"),
         (
-            Hello { version_min: 0, version_max: 0, ..hello() },
+            Hello { version_min: 2, version_max: PROTOCOL_MIN - 1, ..hello() },
             RefusalReason::Version,
-            "speaks 2 to",
+            "2 to 11, but node 1 speaks 12 to",
         ),
     ];
     for (hello, reason, expected_text) in &cases {

@@ -12,7 +12,7 @@ use super::balance::Balance;
 /// The maximum number of unexpired grants with units left that one customer may have.
 pub const OPEN_GRANTS_MAX: usize = 100;
 
-/// The maximum number of retained grants per customer. Applies only while a member runs release
+/// The maximum number of retained grants per customer. Applies only to the entries of release
 /// 0.4.0.
 pub const GRANTS_MAX: usize = 10_000;
 
@@ -100,9 +100,7 @@ pub enum CreditChangeError {
          one is used up or expires"
     )]
     TooManyOpen,
-    #[error(
-        "a customer may have at most {GRANTS_MAX} retained grants until all nodes are upgraded"
-    )]
+    #[error("a customer may have at most {GRANTS_MAX} retained grants")]
     TooManyRetained,
     /// A larger sum would not be exact in JSON.
     #[error("a customer's credits may add up to at most {UNITS_MAX}")]

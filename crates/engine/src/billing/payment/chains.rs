@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use crate::billing::holds::{ChainLinks, CustomerId};
 use crate::billing::totals::{Window, to_epoch_secs};
-use crate::charge::{CHARGES_MAX, ChainPosition, Charge, ChargeOn, CostSharing, Effect};
+use crate::charge::{CHARGES_MAX, ChainPosition, Charge, ChargeOn, CostSharing};
 use crate::decision::Reading;
 use crate::time::Now;
 
@@ -130,20 +130,6 @@ pub(crate) fn split_chains(charges: &[Charge]) -> impl Iterator<Item = PositionS
 pub(crate) fn is_skipped_link(charge: &Charge) -> bool {
     let is_fallback = charge.on.chain_position().is_some_and(|position| position.rank > 0);
     is_fallback && charge.on.split_chain().is_some() && charge.cost == 0
-}
-
-/// Turns each split chain that has a link in shadow mode into a chain that charges whole costs.
-///
-/// This is needed until [holds are enabled](crate::rules::HOLDS), because a
-/// member may run a release that would enforce the shadow link.
-pub fn unsplit_shadowed(charges: &mut [Charge]) {
-    for position in 0..charges.len() {
-        let Charge { on, effect, .. } = charges[position];
-        let Some(chain) = on.split_chain().filter(|_| effect == Effect::Shadow) else { continue };
-        for link in charges.iter_mut().filter(|link| link.on.split_chain() == Some(chain)) {
-            *link = link.with_sharing(CostSharing::Whole);
-        }
-    }
 }
 
 /// Divides `charges` into groups that can be refunded independently: whole split chains, and single

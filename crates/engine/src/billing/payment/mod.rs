@@ -60,7 +60,7 @@ pub(crate) use allocation::{AllocationPurpose, CostAllocation};
 pub(crate) use chains::{
     PositionSet, SplitChain, is_skipped_link, mark_as_correction, split_chains,
 };
-pub use chains::{has_payment, refund_by_link, refund_groups, unsplit_shadowed};
+pub use chains::{has_payment, refund_by_link, refund_groups};
 pub(crate) use drained::mark_drained_chains;
 pub use held::Statement;
 

@@ -167,14 +167,6 @@ impl SavedTotals {
             || self.series.values().any(|series| series.record != SeriesExtensions::default())
     }
 
-    /// Returns whether a series has a gap that formats before 7 cannot store.
-    pub fn has_gap_of_format_7(&self) -> bool {
-        let records = self.series.values().map(|series| &series.record);
-        records
-            .flat_map(|record| [&record.gaps, &record.refused_unknown, &record.refused])
-            .any(Gaps::need_format_7)
-    }
-
     pub fn encode_extensions(&self, out: &mut Vec<u8>) {
         out.push(self.is_restored.into());
         out.write_u32(self.disconnected_since.len() as u32);
@@ -348,11 +340,6 @@ impl Customer {
     /// Returns whether the customer has data that format 5 cannot store.
     pub fn has_extensions(&self) -> bool {
         self.generation > 0 || !self.metadata.is_empty()
-    }
-
-    /// Returns whether a total has a gap that formats before 7 cannot store.
-    pub fn has_gap_of_format_7(&self) -> bool {
-        self.metadata.iter().any(|metadata| metadata.gaps.need_format_7())
     }
 
     /// Returns whether the customer has [`UnitOrigins`], which require format 7.

@@ -224,12 +224,6 @@ impl<const MAX: usize> Gaps<MAX> {
         &self.0
     }
 
-    pub(super) fn need_format_7(&self) -> bool {
-        self.0
-            .iter()
-            .any(|gap| matches!(gap.cause, GapCause::MaybeUncharged | GapCause::MaybeUnrefunded))
-    }
-
     /// Returns the parts of the gaps that lie within `window`.
     pub fn within(&self, window: Window) -> impl Iterator<Item = Gap> {
         self.0.iter().filter_map(move |gap| gap.intersect(window))

@@ -34,7 +34,7 @@ pub enum DeletionTiming {
 impl Totals {
     /// Returns whether a shorter `keep` starts a grace period. In a cluster, that needs the support
     /// of all members.
-    pub fn has_grace_periods(&self) -> bool {
+    pub(super) fn has_grace_periods(&self) -> bool {
         self.rules_version() >= rules::GRACE_PERIOD
     }
 

@@ -2,8 +2,7 @@
 //! release 0.3.0 is in `totals/legacy/format_5.rs`.
 
 use crate::billing::totals::{
-    Customer, Gap, GapScope, SavedTotals, Span, TotalsEvent, TotalsPosting, Window, is_billed,
-    to_epoch_secs,
+    Customer, Gap, SavedTotals, Span, TotalsPosting, Window, is_billed, to_epoch_secs,
 };
 use crate::charge::{Amend, Charge, LimitId};
 use crate::decision::Verdict;
@@ -91,14 +90,6 @@ impl TotalsWriter {
 }
 
 impl Totals {
-    pub(crate) fn compatible_gap_event(&self, scope: GapScope, gap: Gap) -> TotalsEvent<'static> {
-        if self.rules_version() < rules::GAPS {
-            TotalsEvent::Mark(scope.limit, gap.span)
-        } else {
-            TotalsEvent::Gap(scope, self.compatible_gap(gap))
-        }
-    }
-
     /// Returns `gap` with a cause that the active format can store.
     pub(crate) fn compatible_gap(&self, gap: Gap) -> Gap {
         if self.rules_version() >= rules::GAP_CAUSES {

@@ -5,8 +5,8 @@ use alloc::vec::Vec;
 use core::ops::Deref;
 
 use crate::billing::totals::{
-    Customer, CustomerPage, Gap, GapScope, PAGES, SavedTotals, SeriesId, Span, Window, page_of,
-    to_epoch_secs,
+    Customer, CustomerPage, Gap, GapScope, PAGES, SavedTotals, SeriesId, Span, TotalsEvent, Window,
+    page_of, to_epoch_secs,
 };
 use crate::charge::{Charge, Effect, LimitId};
 use crate::key::Key;
@@ -21,7 +21,7 @@ use super::{NOT_RETAINED, Totals, lock};
 
 impl Totals {
     #[inline]
-    pub fn rules_version(&self) -> RulesVersion {
+    pub(crate) fn rules_version(&self) -> RulesVersion {
         self.rules_version.get()
     }
 
@@ -206,24 +206,22 @@ impl Totals {
             || self.has_series_that_ended_since(span.from)
     }
 
-    /// Appends an event for `gap` in the active format, unless no series could be affected.
+    /// Appends an event for `gap`, unless no series could be affected.
     pub fn encode_gap(&self, scope: GapScope, gap: Gap, events: &mut Vec<u8>) {
         if self.may_record_gap(scope, gap.span) {
-            self.compatible_gap_event(scope, gap).encode(events);
+            TotalsEvent::Gap(scope, gap).encode(events);
         }
     }
 
     /// Returns whether `scope` is a single total that already has a gap covering `gap`.
     pub fn has_gap(&self, scope: GapScope, gap: Gap) -> bool {
         let Some((key, window)) = scope.total else { return false };
-        let gap = self.compatible_gap(gap);
         let covers = |known: &Gap| known.cause == gap.cause && known.span.covers(gap.span);
         self.with_customer(key, |customer| customer.own_gaps(window).iter().any(covers))
             == Some(true)
     }
 
     fn has_series_that_ended_since(&self, second: u32) -> bool {
-        self.rules_version() >= rules::ENDED_SERIES_GAPS
-            && lock(&self.head).series.values().any(|series| has_ended_since(series, second))
+        lock(&self.head).series.values().any(|series| has_ended_since(series, second))
     }
 }

@@ -1,7 +1,6 @@
 //! The semantics of each [`Program`] in data format 3, and the values that the programs store.
 //!
-//! **The behaviour of this module must not change.** It replays old logs, and it must agree with
-//! old nodes during a rolling upgrade.
+//! **The behaviour of this module must not change.** The module replays old logs.
 //!
 //! Most programs emulate the Lua script of a rate-limiting library:
 //!

@@ -1,3 +1,3 @@
-//! Store code that is needed only for the logs, snapshots and nodes of earlier releases.
+//! Store code that is needed only for the logs and snapshots of earlier releases.
 
 pub mod format_3;

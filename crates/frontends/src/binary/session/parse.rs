@@ -170,16 +170,9 @@ impl Session {
         if !request_id.is_empty()
             && message.op != Op::PEEK
             && let Some(handle) = queue.requests.item(at).handle(context.view.loaded)
-            && let idempotency_key = self.client.cached_access().idempotency_key(request_id)
-            && let Err(check) = context.decider.service.idempotency().set_key(
-                &mut queue.requests,
-                at,
-                handle,
-                idempotency_key,
-            )
         {
-            queue.replies.pop();
-            return Err(RequestError::Check(handle.number(), check));
+            let key = self.client.cached_access().idempotency_key(request_id);
+            context.decider.service.idempotency().set_key(&mut queue.requests, at, handle, key);
         }
 
         queue.with_trailers.push(at);

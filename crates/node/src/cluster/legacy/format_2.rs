@@ -28,9 +28,6 @@ use crate::host::{LoggedChange, decode_logged_change};
 use crate::policy_sources::PolicySources;
 use crate::{StartError, load_policy};
 
-/// The policy language version in which `{name}` in a route became a parameter.
-const BRACES_LANGUAGE: u8 = 8;
-
 #[derive(Default)]
 pub(crate) struct ConversionCounts {
     files: UpgradedFiles,
@@ -58,8 +55,8 @@ pub(crate) fn upgrade(data: &Path, policy: Option<&Path>) -> Result<(), StartErr
         operator_changes = files.changes,
         log_entries = entries,
         old_files,
-        "upgraded the data directory from format 2 to format 3; the old files have API keys in \
-         plain text, so remove them once you no longer need to downgrade"
+        "upgraded the data directory from format 2; the old files have API keys in plain text, \
+         so remove them once you no longer need to downgrade"
     );
     Ok(())
 }
@@ -208,7 +205,7 @@ impl PolicyReplayCheck {
         self.last = Some(sources.version());
         let errors = match sources.compile(seed) {
             Err(errors) => errors.to_string(),
-            Ok(policy) if policy.language() >= BRACES_LANGUAGE => {
+            Ok(policy) if policy.has_braced_routes() => {
                 "a route contains `{name}`, which the old version matches literally: use `:name`"
                     .to_owned()
             }

@@ -49,20 +49,6 @@ fn one_date_from_the_request_begins_month_quarter_and_year() {
 }
 
 #[test]
-fn only_new_periods_and_anchors_need_a_newer_language() {
-    let language = |limit| compile_text(&text(limit)).language();
-    let old = ["calendar = '1/day', anchor = 13", "calendar = '1/month', anchor = 'attr.a'"];
-    assert_eq!(old.map(language), [1; 2]);
-    let new = [
-        "calendar = '1/quarter'",
-        "calendar = '1/day, 2 per year', mode = 'off'",
-        "calendar = '1/day', anchor = '13:40'",
-        "calendar = '1/month', anchor = 'may 5'",
-    ];
-    assert_eq!(new.map(language), [5; 4]);
-}
-
-#[test]
 fn a_year_can_answer_from_memory() {
     assert_eq!(compile_text(&text("calendar = '5120/year', answer = 'memory'")).shares().len(), 1);
 }

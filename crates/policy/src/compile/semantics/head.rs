@@ -3,14 +3,13 @@
 use crate::test_runner::report::render_report;
 use crate::testing::{OverrideText, compile_text, errors_of};
 
-/// Runs `steps` against `api`, and returns the policy's language version.
-fn assert_passes(api: &str, steps: &str) -> u8 {
+/// Runs `steps` against `api`.
+fn assert_passes(api: &str, steps: &str) {
     let policy = compile_text(&format!(
         "schema = 1\n[api.a]\n{api}\n[[test]]\napi = 'a'\nsteps = [{steps}]"
     ));
     let report = policy.run_tests();
     assert!(report.failed() == 0 && report.passed() > 0, "{}", render_report(&report));
-    policy.language()
 }
 
 #[test]
@@ -28,7 +27,7 @@ fn head_has_limits_of_its_own_and_evades_none_for_get() {
         let steps = "{ send = 'GET /x', times = 3 },
             { send = 'head /x', remaining = { head = 8, both = 5 } },
             { send = 'GET /x', remaining = { both = 4, get = 5 } }";
-        assert_eq!(assert_passes(&api, steps), 5);
+        assert_passes(&api, steps);
     }
 }
 
@@ -51,12 +50,12 @@ fn in_a_table_head_comes_first() {
 #[test]
 fn keys_tell_head_from_get_only_if_the_api_names_it() {
     for per in ["method", "endpoint", "route"] {
-        for (on, left, language) in [("'GET /x'", 7, 1), ("['GET /x', 'HEAD /x']", 8, 5)] {
+        for (on, left) in [("'GET /x'", 7), ("['GET /x', 'HEAD /x']", 8)] {
             let api = format!("limit.l = {{ on = {on}, per = ['{per}'], fixed = '9/day' }}");
             let steps = format!(
                 "{{ send = 'GET /x' }}, {{ send = 'HEAD /x', remaining = {{ l = {left} }} }}"
             );
-            assert_eq!(assert_passes(&api, &steps), language);
+            assert_passes(&api, &steps);
         }
     }
 }

@@ -134,12 +134,6 @@ pub(crate) enum WindowError {
 }
 
 impl CalendarWindow {
-    /// Returns the oldest version of the policy language that supports this calendar.
-    pub(crate) fn required_language(&self) -> u8 {
-        let is_new = matches!(self.anchor, Setting::Fixed(Anchor::Minute(..) | Anchor::Date(..)));
-        if is_new || self.period.is_long() { 5 } else { 1 }
-    }
-
     pub(crate) fn remap_slots(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
         self.zone.remap_slot(&slot_of);
         self.anchor.remap_slot(&slot_of);

@@ -229,25 +229,8 @@ impl ReplyTemplates {
         })
     }
 
-    /// Returns whether the templates use a feature of version 2 of the policy language. See
-    /// [`Policy::language`](crate::Policy::language).
-    pub(crate) fn needs_language_2(&self) -> bool {
-        self.body_type == BodyType::Text || self.placeholders().any(is_http_date)
-    }
-
     pub(crate) fn shows_tier(&self) -> bool {
         self.placeholders()
             .any(|placeholder| matches!(placeholder, Placeholder::Tier | Placeholder::TierName))
-    }
-}
-
-fn is_http_date(placeholder: Placeholder) -> bool {
-    match placeholder {
-        Placeholder::RetryAfter(time_format)
-        | Placeholder::Limit(
-            _,
-            Quantity::Field(Field::Reset(time_format) | Field::Next(time_format)),
-        ) => time_format == TimeFormat::HttpDate,
-        _ => false,
     }
 }

@@ -15,7 +15,6 @@ use tollkeeper_engine::batch::CommandBatch;
 use tollkeeper_engine::billing::totals::{
     Gap, GapCause, GapScope, LastResponse, MemberSyncState, Span, TotalsEvent, to_epoch_secs,
 };
-use tollkeeper_engine::rules;
 
 use crate::check::deferred_writes::{DeferredWrites, is_healthy};
 use crate::{Consensus, Core, lock};
@@ -23,7 +22,7 @@ use crate::{Consensus, Core, lock};
 use super::member_sync::{MemberSync, has_restarted, undecided_secs};
 
 /// How long a node without a sync state may have been partitioned before that is detected.
-pub(super) const DETECTION_DELAY_SECS: u32 = 10;
+const DETECTION_DELAY_SECS: u32 = 10;
 
 /// A connected member counts as missing if it has not renewed its sync state for this long.
 const SILENT_SECS_MAX: u32 = 60;
@@ -57,9 +56,7 @@ impl AbsenceDetector<'_> {
     /// once per second.
     pub fn tick(self) {
         let totals = self.core.state.totals();
-        let Some(log) =
-            self.core.log().filter(|_| totals.is_in_use() && totals.rules_version() >= rules::GAPS)
-        else {
+        let Some(log) = self.core.log().filter(|_| totals.is_in_use()) else {
             return;
         };
         self.deferred_writes.sample_time(log);
@@ -113,7 +110,7 @@ impl AbsenceDetector<'_> {
     }
 
     /// Returns the last response that this node has received from `node`, unless the log has a
-    /// later one or does not support such records yet.
+    /// later one.
     pub(super) fn unrecorded_response(
         self,
         log: &dyn Consensus,
@@ -125,56 +122,20 @@ impl AbsenceDetector<'_> {
         let response = log.last_response(node).filter(|response| response.at <= now)?;
         let is_news = response.at > known.last_contact()
             || response.flushed_until.min(response.at) > known.since;
-        (is_news && self.core.state.rules_version() >= rules::MEMBER_CONTACTS).then_some(response)
+        is_news.then_some(response)
     }
 
-    /// Records a gap for a node that was removed without a sync state, as happens while a member
-    /// runs 0.4.0.
+    /// Records a gap for a node that was removed without a sync state, which only the log of release
+    /// 0.4.0 can contain.
     fn record_lost_node(self, log: &dyn Consensus, node: u64, since: u32) {
         let now = to_epoch_secs(self.core.now().calendar());
-        let mut events = self.lost_node_gaps(Span { from: since.min(now), to: now });
+        let gap = Gap { cause: GapCause::NodeLost, span: Span { from: since.min(now), to: now } };
+        let loaded = self.core.loaded();
+        let limits = loaded.policy.api_limits().filter(|(_, limit)| limit.retention.keep.is_some());
+        let mut events: Vec<_> =
+            limits.map(|(_, limit)| TotalsEvent::Gap(GapScope::all(limit.id), gap)).collect();
         events.push(TotalsEvent::Disconnected(node, None));
         self.member_sync.send_events(log, &events);
-    }
-
-    /// Records a gap for a member that is about to be removed, if the cluster does not track sync
-    /// states. The member then cannot report whether it has deferred writes.
-    ///
-    /// Returns `false` if the gap could not be committed.
-    pub async fn record_removal_gap(self, node: u64) -> bool {
-        let totals = self.core.state.totals();
-        let lacks_sync_states = totals.is_in_use() && totals.rules_version() < rules::SYNC_STATES;
-        let is_member = |log: &&dyn Consensus| log.connectivity().contains_key(&node);
-        let Some(log) = self.core.log().filter(|log| lacks_sync_states && is_member(log)) else {
-            return true;
-        };
-
-        // A new leader's time may be outdated until it has applied an entry of its own.
-        if !self.member_sync.commit_events(log, &[]).await {
-            return false;
-        }
-
-        // If the node is marked as disconnected, `record_lost_node` covers the earlier time after
-        // the removal.
-        let now = to_epoch_secs(self.core.now().calendar());
-        let from = now.saturating_sub(DETECTION_DELAY_SECS);
-        let to = now.saturating_add(DETECTION_DELAY_SECS);
-        let gaps = self.lost_node_gaps(Span { from, to });
-        gaps.is_empty() || self.member_sync.commit_events(log, &gaps).await
-    }
-
-    fn lost_node_gaps(self, span: Span) -> Vec<TotalsEvent<'static>> {
-        let gap = Gap { cause: GapCause::NodeLost, span };
-        let has_legacy_rules = self.core.state.rules_version() < rules::GAPS;
-        let mut events = Vec::new();
-        for (_, limit) in self.core.loaded().policy.api_limits() {
-            match limit.retention.keep {
-                None => {}
-                Some(_) if has_legacy_rules => events.push(TotalsEvent::Mark(limit.id, span)),
-                Some(_) => events.push(TotalsEvent::Gap(GapScope::all(limit.id), gap)),
-            }
-        }
-        events
     }
 
     /// Returns the members to mark as disconnected, each with the second since which it may have
@@ -214,14 +175,6 @@ impl AbsenceDetector<'_> {
             missing_members.insert(node, MissingMember { since, missed_checks });
             if missed_checks >= if is_present { SILENT_CHECKS } else { DISCONNECTED_CHECKS } {
                 absent.insert(node, since);
-            }
-        }
-
-        // Without sync states, nothing else reveals a node that was removed just after it went
-        // missing.
-        for (node, before) in earlier {
-            if sync_states.is_empty() && !presence.contains_key(&node) {
-                absent.insert(node, before.since);
             }
         }
         absent

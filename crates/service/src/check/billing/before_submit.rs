@@ -3,11 +3,9 @@
 //! The log knows customers only by their hashed keys, and knows nothing of the limits that a report
 //! has skipped. The hook therefore adds names and gaps to the batch, as totals events.
 
-use tollkeeper_engine::batch::{COMMANDS_MAX, Command, CommandBatch};
-use tollkeeper_engine::billing::payment::unsplit_shadowed;
+use tollkeeper_engine::batch::{COMMANDS_MAX, CommandBatch};
 use tollkeeper_engine::billing::totals::{EVENTS_BYTES_MAX, TotalsEvent};
 use tollkeeper_engine::billing::totals_store::Totals;
-use tollkeeper_engine::rules;
 use tollkeeper_engine::time::Now;
 
 use crate::check::request::{ItemView, Requests};
@@ -59,25 +57,16 @@ impl<'a> BeforeSubmit<'a> {
         self.needs_name
     }
 
-    /// Collects the events of the admitted request, and adapts its charges to the active rules.
+    /// Collects the events of the admitted request.
     #[inline(always)]
     pub(in crate::check) fn prepare(
         &mut self,
-        requests: &mut Requests,
-        index: usize,
-        command: &Command,
+        item: ItemView<'_>,
         now: Now,
         batch: &mut CommandBatch,
     ) {
-        let item = requests.item(index);
         if self.needs_name || !item.skipped_limits().is_empty() {
             self.collect_events(item, now, batch);
-        }
-
-        // Amendments stay split. They never deny, and unsplit they would change each limit in the
-        // chain by the whole amount.
-        if self.totals.rules_version() < rules::HOLDS && !matches!(command, Command::Amend { .. }) {
-            unsplit_shadowed(requests.charges_mut(index));
         }
     }
 
@@ -92,7 +81,7 @@ impl<'a> BeforeSubmit<'a> {
         };
         if needs_name {
             // This event applies to the next command, so it cannot wait for the end of the batch.
-            if totals.rules_version() >= rules::TOTALS_RESERVES && is_for_account(item, loaded) {
+            if is_for_account(item, loaded) {
                 let mut account = Vec::new();
                 TotalsEvent::Account.encode(&mut account);
                 batch.push_events(&account);

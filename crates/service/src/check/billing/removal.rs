@@ -8,13 +8,12 @@
 use tollkeeper_engine::billing::totals::{
     GapCause, Span, TotalsEvent, from_epoch_secs, to_epoch_secs,
 };
-use tollkeeper_engine::rules;
 use tollkeeper_engine::time::{Nanos, Now, SECOND, UtcTime};
 use tollkeeper_policy::format_time;
 
 use crate::{Consensus, Core};
 
-use super::absence_detector::{AbsenceDetector, DETECTION_DELAY_SECS};
+use super::absence_detector::AbsenceDetector;
 
 /// How far a time of death may be ahead of the cluster's wall time. The gap's margin covers this.
 const CLOCK_SKEW_MAX: Nanos = Nanos::from_secs(1);
@@ -22,11 +21,6 @@ const CLOCK_SKEW_MAX: Nanos = Nanos::from_secs(1);
 /// The reason that a time of death was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TimeOfDeathError {
-    #[error(
-        "a time of death requires that all nodes have run version 0.6.0 or later together; finish \
-         the upgrade, or omit the time, and the gap lasts until the removal"
-    )]
-    Unsupported,
     #[error("node {0} is running; omit the time of death to remove it without a gap")]
     Running(u64),
     #[error(
@@ -67,9 +61,7 @@ impl Removal<'_> {
     pub fn check(self, died_at: Option<UtcTime>) -> Result<Option<Span>, TimeOfDeathError> {
         let Some(log) = self.core.log() else { return Ok(None) };
         let second = died_at.map(|died_at| self.check_death(log, died_at)).transpose()?;
-        let will_flush =
-            self.is_running(log) && self.core.state.rules_version() >= rules::SYNC_STATES;
-        Ok(self.span(second).filter(|_| !will_flush))
+        Ok(self.span(second).filter(|_| !self.is_running(log)))
     }
 
     /// Replicates that the member's process died at `died_at`.
@@ -144,16 +136,7 @@ impl Removal<'_> {
         }
 
         let now = to_epoch_secs(self.core.now().calendar());
-        let span = totals.lock_head().removal_span(self.node, died_at, now);
-        if totals.rules_version() >= rules::SYNC_STATES {
-            return span;
-        }
-        // See `AbsenceDetector::record_removal_gap`.
-        let around_now = Span {
-            from: now.saturating_sub(DETECTION_DELAY_SECS),
-            to: now.saturating_add(DETECTION_DELAY_SECS),
-        };
-        Some(span.map_or(around_now, |span| span.union(around_now)))
+        totals.lock_head().removal_span(self.node, died_at, now)
     }
 
     fn is_running(self, log: &dyn Consensus) -> bool {
@@ -163,9 +146,6 @@ impl Removal<'_> {
     /// Validates `died_at`, and returns the second of calendar time at which the gap may end.
     fn check_death(self, log: &dyn Consensus, died_at: UtcTime) -> Result<u32, TimeOfDeathError> {
         let node = self.node;
-        if self.core.state.rules_version() < rules::MEMBER_CONTACTS {
-            return Err(TimeOfDeathError::Unsupported);
-        }
         if self.is_running(log) {
             return Err(TimeOfDeathError::Running(node));
         }

@@ -10,9 +10,8 @@
 //! request another date, the totals of that time get a gap.
 //!
 //! An uptime means nothing to the next incarnation. If the node's time was outdated, its stored
-//! writes only say so, with a `Disconnected` event, which older releases ignore. The next
-//! incarnation then marks every window from those writes to its own first entry, unless that is a
-//! single window.
+//! writes only say so, with a `Disconnected` event. The next incarnation then marks every window
+//! from those writes to its own first entry, unless that is a single window.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;

@@ -76,7 +76,7 @@ impl Node {
         batch.check(handle, &Request { values: &values, costs: &[check.cost] }, intent);
         if let Some(key) = check.key {
             let key = RawIdempotencyKey { principal: "", text: key.as_bytes() };
-            batch.set_last_idempotency_key(handle, key).unwrap();
+            batch.set_last_idempotency_key(handle, key);
         }
         batch
     }

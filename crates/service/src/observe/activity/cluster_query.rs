@@ -91,7 +91,7 @@ impl ClusterQuery<'_> {
         ClusterResult { value: reports.collect(), unresponsive }
     }
 
-    /// Returns each node's details. Nodes of older releases do not respond.
+    /// Returns each node's details.
     pub async fn details(self) -> BTreeMap<u64, NodeDetails> {
         let peer_responses = self.query_all(PeerRequest::Details).await.value;
         let details =
@@ -102,7 +102,7 @@ impl ClusterQuery<'_> {
         details.collect()
     }
 
-    /// Returns the stages of each node. Releases up to 0.5.0 do not respond.
+    /// Returns the stages of each node.
     pub async fn stages(self) -> BTreeMap<u64, Vec<StageLatency>> {
         let peer_responses = self.query_all(PeerRequest::Stages).await.value;
         let stages =
@@ -113,8 +113,7 @@ impl ClusterQuery<'_> {
         stages.collect()
     }
 
-    /// Returns, for each API, the findings shared by all nodes that have had checks for it. Nodes
-    /// of older releases do not respond.
+    /// Returns, for each API, the findings shared by all nodes that have had checks for it.
     pub async fn coverage(self) -> ClusterResult<Vec<ApiCoverage>> {
         let ClusterResult { value, unresponsive } =
             self.query_all(PeerRequest::PolicyCoverage).await;
@@ -131,7 +130,7 @@ impl ClusterQuery<'_> {
         ClusterResult { value: apis, unresponsive }
     }
 
-    /// Returns each node's traffic under its policy. Nodes of older releases do not respond.
+    /// Returns each node's traffic under its policy.
     pub async fn policy_traffic(self) -> ClusterResult<BTreeMap<u64, PolicyTraffic>> {
         let ClusterResult { value, unresponsive } =
             self.query_all(PeerRequest::PolicyTraffic).await;
@@ -182,8 +181,8 @@ impl ClusterQuery<'_> {
         ClusterResult { value, unresponsive }
     }
 
-    /// Returns the cluster's recent use of quota shares, omitting nodes of older releases. `None`
-    /// on a standalone node, or if no limit uses shares.
+    /// Returns the cluster's recent use of quota shares. `None` on a standalone node, or if no
+    /// limit uses shares.
     pub async fn share_report(self, policy: &Policy) -> Option<ShareReport> {
         if !self.core.is_in_cluster() || policy.shares().is_empty() {
             return None;

@@ -143,19 +143,6 @@ pub enum PeerRequest {
     },
 }
 
-impl PeerRequest {
-    /// Returns whether only nodes with peer protocol 11 or later can decode the request.
-    pub fn needs_protocol_11(&self) -> bool {
-        matches!(
-            self,
-            Self::RedisClients(_)
-                | Self::Stages
-                | Self::PolicyTraffic
-                | Self::Offenders(_, Ranking::Busiest, _)
-        )
-    }
-}
-
 /// The response to a [`PeerRequest`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum PeerResponse {
@@ -174,7 +161,7 @@ pub enum PeerResponse {
     PolicyOutcomes(Box<OutcomesPage>),
 }
 
-/// A supplement to [`NodeReport`], which nodes send since release 0.5.0.
+/// A supplement to [`NodeReport`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NodeDetails {
     pub profile: NodeProfile,

@@ -15,7 +15,7 @@ use super::{
     PeerResponse, PolicyTraffic, Ranking, problems,
 };
 
-// These maximums keep a response below 16 KiB, which is all that nodes of older releases accept.
+// These maximums keep a response below 16 KiB.
 const REPORTED_LIMITS_MAX: usize = 700;
 const MESSAGES_MAX: usize = 8;
 const MESSAGE_BYTES_MAX: usize = 400;

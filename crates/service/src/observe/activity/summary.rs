@@ -29,7 +29,7 @@ pub enum Ranking {
     Denied,
     /// By the highest percentage of the quota used.
     Nearest,
-    /// By the estimated number of checks. Releases up to 0.5.0 lack this ranking.
+    /// By the estimated number of checks.
     Busiest,
 }
 

@@ -10,18 +10,18 @@ use tollkeeper_engine::billing::credits::{
     CreditChange, CreditChangeError, CreditChangeOutcome, Credits, SavedCredits,
 };
 use tollkeeper_engine::billing::totals::SeriesId;
-use tollkeeper_engine::rules::{self, SharedRulesVersion};
+use tollkeeper_engine::rules::SharedRulesVersion;
 use tollkeeper_engine::state::headroom::OperatorRecord;
 use tollkeeper_policy::{ChangeResult, CreditChanges, OperatorChange};
 
+use crate::Core;
 use crate::budget::MemoryBudget;
 use crate::observe::audit::Author;
 use crate::operator::change_queue::{ChangeQueue, NoCapacity};
 use crate::operator::credit_text::grant_id;
 use crate::operator::growth::CapacityError;
-use crate::operator::records::{ChangeError, InvalidChange};
+use crate::operator::records::ChangeError;
 use crate::operator::submit::{RowsError, Submitter};
-use crate::{Core, GatedChange};
 
 /// The size at which a list of credit changes is split into another operator change, as measured by
 /// [`CreditChange::bytes_max`]. The size on disk is smaller.
@@ -57,23 +57,9 @@ pub struct CreditSubmitter<'a> {
 }
 
 impl CreditSubmitter<'_> {
-    /// Waits until this node has applied every committed change. Fails if a member does not support
-    /// credits.
+    /// Waits until this node has applied every committed change.
     pub async fn read_barrier(self) -> Result<(), RowsError> {
-        if let Some(blocker) = self.core.peers().upgrade_blocker(GatedChange::Credits) {
-            return Err(InvalidChange::CreditsNeedUpgrade { obstacle: blocker }.into());
-        }
         self.submitter.read_barrier().await
-    }
-
-    /// Fails if a change needs format 7 and a member does not support that format.
-    pub fn check_members_support(self, credit_changes: &[CreditChange]) -> Result<(), RowsError> {
-        if self.core.state.rules_version() < rules::PARTIAL_CREDIT_CHANGES
-            && credit_changes.iter().any(CreditChange::needs_format_7)
-        {
-            self.submitter.require_member_support(GatedChange::PartialRevocation)?;
-        }
-        Ok(())
     }
 
     /// Applies `credit_changes` to a copy of the affected balances, and returns the results.
@@ -118,12 +104,10 @@ impl CreditSubmitter<'_> {
 
     /// Returns the changes that delete all balances of `series`. Submit each one separately.
     ///
-    /// A large deletion is split if all members support that, which takes a scan of all balances.
+    /// A large deletion is split, which takes a scan of all balances.
     pub fn deletion_changes(self, series: SeriesId) -> Vec<CreditChange> {
         let balances = self.core.state.credits().balances();
-        if balances.iter().nth(DELETED_BALANCES_MAX).is_none()
-            || self.core.state.rules_version() < rules::PARTIAL_CREDIT_CHANGES
-        {
+        if balances.iter().nth(DELETED_BALANCES_MAX).is_none() {
             return vec![CreditChange::DeleteBalances(series)];
         }
         let keys = balances.keys_of(series);

@@ -5,7 +5,6 @@
 use tollkeeper_engine::batch::{Command, CommandBatch, CommandDetails, SubmitError};
 use tollkeeper_engine::billing::totals::{EVENTS_BYTES_MAX, PAGES, TotalsEvent, page_of};
 use tollkeeper_engine::key::Key;
-use tollkeeper_engine::rules;
 
 use crate::observe::denial_spans::CustomerFilter;
 use crate::operator::snapshots::Snapshots;
@@ -31,8 +30,8 @@ pub struct ErasedTotals {
     pub totals: usize,
     /// Units in totals that were not final. A refund counts by its absolute value.
     pub open_units: u64,
-    /// The number of balances whose name was removed. `None` if a member does not support that.
-    pub balances: Option<usize>,
+    /// The number of balances whose name was removed.
+    pub balances: usize,
     keys: Vec<Key>,
 }
 
@@ -89,7 +88,6 @@ impl Eraser<'_> {
         let finality = self.core.finality();
         let mut erased = ErasedTotals::default();
         let balances = self.core.state.credits().balances();
-        let mut matching_balances = 0;
         for number in 0..PAGES {
             for (key, customer) in
                 self.core.state.totals().page(number).iter().flat_map(|page| page.iter())
@@ -116,15 +114,12 @@ impl Eraser<'_> {
                 if finality.head.series.get(&balance.series).is_some_and(|series| series.api == api)
                     && filter.matches(balance.series.subject_hash(key), &balance.name)
                 {
-                    matching_balances += 1;
+                    erased.balances += 1;
                     erased.keys.push(key);
                 }
             }
             tokio::task::yield_now().await;
         }
-        // Holds are enabled once all members support format 7.
-        erased.balances = (self.core.state.rules_version() >= rules::ERASED_BALANCE_NAMES)
-            .then_some(matching_balances);
         erased
     }
 

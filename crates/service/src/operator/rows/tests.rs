@@ -11,8 +11,8 @@ use tollkeeper_policy::maxima::{FORMAT_3_OVERRIDES_MAX, OVERRIDES_MAX};
 use tollkeeper_policy::{OperatorRecords, Request, Scratch, Source};
 
 use super::*;
-use crate::tests::{Log, moment, reload};
-use crate::{Author, ChangeError, PreparedPolicy, RowsError, Service};
+use crate::tests::moment;
+use crate::{Author, PreparedPolicy, Service};
 
 const POLICY: &str = "schema = 1
 [api.a]
@@ -269,46 +269,5 @@ proptest! {
         let policies = service.policies();
         policies.replace(prepared, String::new(), moment().utc, policies.ids()).unwrap();
         prop_assert_eq!((found(), service.loaded().record_bytes()), (expected, bytes));
-    }
-}
-
-/// Regression: only a limit that counts the first bits of addresses made the cluster wait.
-#[tokio::test]
-async fn an_override_for_a_network_waits_for_all_members_however_its_limit_counts() {
-    for (per, name) in [("ip", "ip"), ("ip/24/56", "ip"), ("client", "client")] {
-        let service = service(7);
-        let limit = format!("l = {{ per = ['{per}'], fixed = '1/min' }}");
-        reload(&service, &format!("schema = 1\n[api.a.limit]\n{limit}"));
-        let log = Log::decides_for(&service);
-        for (has_older, value) in [
-            (true, "10.0.0.0/8"),
-            (true, "2001:db8::/32"),
-            (true, "10.1.2.3"),
-            (false, "10.0.0.0/8"),
-        ] {
-            log.set_format_4_member(has_older);
-            let key = Some(vec![(name.to_owned(), value.to_owned())]);
-            let row = set(OverrideRecord { key, ..record("l", "", "block") });
-            let refusal = "a member is older".to_owned();
-            let message = |error| match error {
-                RowsError::Refused(ChangeError::Invalid(invalid)) => invalid.to_string(),
-                other => panic!("{other:?}"),
-            };
-            let expected = (has_older && value.contains('/')).then_some(refusal);
-            assert_eq!(
-                service.bulk_rows().check(vec![row.clone()]).await.err().map(message),
-                expected
-            );
-            assert_eq!(
-                service.bulk_rows().apply(by(), vec![row.clone()]).await.err().map(message),
-                expected
-            );
-            assert_eq!(
-                service.submitter().apply_row(by(), row).await.err().map(message),
-                expected,
-                "{per} {value}"
-            );
-        }
-        assert_eq!(service.loaded().overrides().records().count(), 2);
     }
 }

@@ -11,7 +11,6 @@ use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::quota::Quota;
-use tollkeeper_engine::rules;
 use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
 use tollkeeper_platform::clock::Clock;
 use tollkeeper_policy::{Policy, Request, Scratch, Source, parse_time};
@@ -232,15 +231,6 @@ async fn without_totals_a_recorded_day_waits_and_one_from_the_gateway_does_not()
     assert!(shop.import(vec![row("day", "15")]).await.contains("at 2027-04-01T00:00:00Z"));
     assert!(!shop.allows(&[], 1));
     assert!(shop.allows(&[("day", "15")], 1000));
-}
-
-#[tokio::test]
-async fn beside_older_nodes_a_change_acts_at_once_and_says_so() {
-    let mut shop = Shop::new(POLICY);
-    shop.service.state().reset_rules_version(rules::WALL_TIME_STEPS);
-    assert!(shop.allows(&[], 1000));
-    assert!(shop.import(vec![row("day", "15")]).await.contains("not all nodes are upgraded"));
-    assert!(!shop.service.loaded().identities.has_transitions());
 }
 
 #[tokio::test]

@@ -40,7 +40,7 @@ impl Shop {
     fn correct(&self, corrections: &[Correction]) {
         let mut batch = CommandBatch::default();
         for correction in corrections {
-            correction.push_to(&mut batch, self.state.totals());
+            correction.push_to(&mut batch);
         }
         self.state.apply_batch(&batch, self.now, &[], None, &mut CommandDetails::default());
     }

@@ -1,7 +1,7 @@
 //! Totals as release 0.3.0 (format 5) computes them.
 //!
-//! A cluster applies and replays entries by these rules until its last node is upgraded. Do not
-//! change them, or replicas on different releases will diverge.
+//! A cluster replays the entries of that release by these rules. Do not change them, or replicas
+//! that start from different snapshots will diverge.
 //!
 //! Format 5 has *marks* instead of gaps. A mark has no cause, and affects all of a limit's totals
 //! in every window that it overlaps.

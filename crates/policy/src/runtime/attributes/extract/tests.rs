@@ -20,7 +20,6 @@ fn reads(declaration: &str, slot: &str, cases: &[(&str, &str)]) {
         "schema = 1\n[api.a]\nattribute.v = {{ {declaration} }}\n\
          limit.l = {{ per = ['v'], bucket = '1/s' }}"
     ));
-    assert_eq!(policy.language(), if declaration.contains("bearer") { 6 } else { 5 });
     let handle = policy.find_handle("a", None).unwrap();
     for (given, expected) in cases {
         let mut values = vec![None; handle.slots().len()];
@@ -369,17 +368,4 @@ fn a_declaration_is_not_for_a_segment_and_the_warning_says_so() {
     assert_eq!(warnings("':id'"), [segment]);
     assert_eq!(warnings(""), ["the attribute `id` is never used"]);
     assert!(warnings("'id'").is_empty());
-}
-
-/// Regression: these counted as version 5, so the new nodes of a cluster took a policy that the old
-/// ones refused.
-#[test]
-fn a_new_key_needs_the_new_language_even_if_it_is_false() {
-    for key in ["bearer", "account"] {
-        let policy = compile_text(&format!(
-            "schema = 1\n[api.a]\nattribute.v = {{ query = 'v', {key} = false }}\n\
-             limit.l = {{ per = ['v'], bucket = '1/s' }}"
-        ));
-        assert_eq!(policy.language(), 6, "{key}");
-    }
 }

@@ -10,7 +10,6 @@ use tollkeeper_engine::billing::totals::{
     GapCause, Span, TotalsEvent, Window, from_epoch_secs, to_epoch_secs,
 };
 use tollkeeper_engine::key::{Key, Seed};
-use tollkeeper_engine::rules;
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 use tollkeeper_platform::clock::Clock;
 use tollkeeper_platform::metrics::cells::Protocol;
@@ -276,7 +275,7 @@ async fn a_denial_in_doubt_is_dated_by_both_clocks() {
         node.push(|batch, handle, request| {
             batch.check(handle, &request, Intent::Charge);
             let key = RawIdempotencyKey { principal: "", text: b"order-1" };
-            batch.set_last_idempotency_key(handle, key).unwrap();
+            batch.set_last_idempotency_key(handle, key);
         });
         node.batch.decide().await;
         assert_eq!(node.span_at_risk().to, denied_at, "{lag}");
@@ -314,18 +313,6 @@ async fn a_node_with_a_wrong_system_clock_still_flushes() {
     node.batch.decide().await;
     node.flush().await;
     assert_eq!(node.service.local_fallback().stats().charged, 1);
-}
-
-/// Regression: a new leader dated the gap before it had applied an entry of its own.
-#[tokio::test(start_paused = true)]
-async fn a_removal_without_sync_states_leaves_a_gap_at_the_log_time() {
-    let removed_at = last_entry() + DAY;
-    let node = Node::new(&format!("{PLAN} }}"), removed_at);
-    node.service.state.reset_rules_version(rules::GAPS);
-    node.log.set_absent_peer(2);
-    node.log.set_entry_time(after_last_entry(DAY));
-    assert!(node.service.absence_detector().record_removal_gap(2).await);
-    assert_eq!(node.causes_at([last_entry(), removed_at]), [vec![], vec![GapCause::NodeLost]]);
 }
 
 /// Regression: the gap missed the request if the system clock was as outdated as the node's time.
