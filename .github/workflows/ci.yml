@@ -39,8 +39,8 @@ jobs:
       - uses: actions/checkout@v7
         with: {persist-credentials: false}
       - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
-      - if: matrix.container
-        run: apt-get update && apt-get install -y python3-venv
+      - uses: actions/setup-python@v7
+        with: {python-version-file: .python-version}
       - uses: actions/setup-node@v7
         with: {node-version: 26}
       # Threads race here on the real CPU.
@@ -74,6 +74,8 @@ jobs:
     steps:
       - uses: actions/checkout@v7
         with: {persist-credentials: false}
+      - uses: actions/setup-python@v7
+        with: {python-version-file: .python-version}
       - uses: actions/download-artifact@v8
         with: {pattern: program-*, path: programs}
       - uses: actions/download-artifact@v8

@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [bugs, models, campaign, shares, outages, totals, bills, plans, early, priorities, replace, connections, waits, properties, assertions, chaos, ledger, lifecycle, differential, gateway-cases, ignored, clients, redis, speed, dist, package, recipes, litellm, languages, fuzz]
+        part: [bugs, rules, models, campaign, shares, outages, totals, bills, plans, early, priorities, replace, connections, waits, properties, assertions, chaos, ledger, lifecycle, differential, gateway-cases, ignored, clients, redis, speed, dist, package, recipes, litellm, languages, fuzz]
     steps:
       - uses: actions/checkout@v7
         with: {persist-credentials: false, fetch-depth: 0}
