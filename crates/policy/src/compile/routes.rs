@@ -298,9 +298,7 @@ impl RouteSets {
             };
         }
 
-        let by_path =
-            Narrower::compare(first, second, |inner, outer| self.is_path_within(inner, outer));
-        by_path
+        Narrower::compare(first, second, |inner, outer| self.is_path_within(inner, outer))
     }
 
     fn has_only_head_method(&self, set: RouteSetId) -> bool {
