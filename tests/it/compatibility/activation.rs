@@ -28,13 +28,13 @@ fn a_node_is_not_ready_until_the_last_release_has_activated_version_11() {
     fleet.restart(&[0, 1]);
     fleet.await_ready();
 
-    // The absent member becomes a learner, so that two voters remain while one is upgraded.
+    // The absent member is a learner, so that two voters remain while one is upgraded.
     let leader = fleet.leader();
     let learner = fleet.start(LEARNER);
     let add = json!({ "node": 4, "peer": fleet.node_addresses[LEARNER].advertised }).to_string();
-    fleet.wait_for("the learner is added", |fleet| {
+    let absent = fleet.wait_for("the learner is added", |fleet| {
         let admin = fleet.node_addresses[leader].admin;
-        (http::post(admin, "/v1/cluster/add", &add).status == 200).then_some(())
+        http::post(admin, "/v1/cluster/add", &add).json()["node"].as_u64()
     });
     fleet.nodes[LEARNER] = Some(learner.wait_ready());
     fleet.kill(LEARNER);
@@ -45,12 +45,12 @@ fn a_node_is_not_ready_until_the_last_release_has_activated_version_11() {
     fleet.stop(upgraded);
     fleet.binaries[upgraded] = binary().to_owned();
     fleet.restart(&[upgraded]);
-    let cause = "the cluster is at apply version 10, but this release needs 11: node 4 is down";
+    let cause = format!("at apply version 10, but this release needs 11: node {absent} is down");
     let assert_not_ready = |fleet: &Fleet| {
         fleet.wait_for("the node names the cause", |fleet| {
             let probe = http::get(fleet.node_addresses[upgraded].admin, "/readyz");
             assert_eq!(probe.status, 503, "{}", probe.body);
-            probe.body.contains(cause).then_some(())
+            probe.body.contains(&cause).then_some(())
         });
         assert_eq!(fleet.status(upgraded).unwrap()["active_version"], 10);
         assert_eq!(fleet.node(upgraded).metric("tollkeeper_cluster_active_version"), 10);

@@ -406,6 +406,7 @@ fn a_cluster_of_each_release_loads_completely() {
 /// The remaining nodes never learn which version the missing member runs.
 #[test]
 #[ignore = "slow; .ci/run runs it"]
+#[allow(clippy::print_stdout, reason = "the output names the case that fails")]
 fn a_cluster_of_each_release_loads_with_any_one_member_missing() {
     for (release, _) in RELEASES {
         for nodes in [[0, 1], [0, 2], [1, 2]] {
