@@ -76,9 +76,10 @@ fn the_fixtures_have_format_9() {
     for name in ["single", "node-1", "node-2"] {
         assert_eq!(fs::read(top.join(name).join("instance")).unwrap()[8], 9, "{name}");
     }
-    for name in ["single.backup", "cluster.backup"] {
+    // The format of a standalone node's backup does not reflect the policy's language.
+    for (name, format) in [("single.backup", 7), ("cluster.backup", 9)] {
         let mut inspect = command(["snapshot", "inspect", "--json"]);
         let inspected = tollkeeper_testkit::run(inspect.arg(top.join(name))).assert_success();
-        assert_eq!(inspected.json()[0]["data_format"], 9, "{name}");
+        assert_eq!(inspected.json()[0]["data_format"], format, "{name}");
     }
 }
