@@ -43,8 +43,9 @@ fn a_quorum_activates_the_minimum_version_and_keeps_an_older_member_out() {
     cluster.run(3 * RESPONSE_TICKS);
     let states = |cluster: &TestCluster| {
         [0, 1, 2].map(|node| {
-            let node = &cluster.running_node(node).cluster_node;
-            (node.active_version() >= APPLY_VERSION_MIN, node.readiness().is_ok())
+            cluster.running_node(node).in_runtime(|node| {
+                (node.active_version() >= APPLY_VERSION_MIN, node.readiness().is_ok())
+            })
         })
     };
     assert_eq!(states(&cluster), [(true, true), (true, true), (false, false)]);
