@@ -14,6 +14,8 @@ STOP_SECONDS_MAX = 60
 RESPONSE_SECONDS_MAX = 30
 # A node flushes its quota shares within this time, on the real clock.
 FLUSH_SECONDS_MAX = 0.1
+# The admin port closes a connection after 20 s, on the real clock.
+ADMIN_CONNECTION_SECONDS = 5
 # 2027-01-30T22:58:30Z, shortly before the end of an hour, a day, a week and a month.
 FIRST_MICROS = 1_801_349_910 * 10**6
 PORTS = {"listen": 7540, "peer-listen": 7541, "admin": 7542, "http": 7543, "resp": 7544, "rls": 7545}
@@ -68,6 +70,20 @@ class HttpClient:
         self.connection.close()
 
 
+class AdminClient(HttpClient):
+    """Replaces its connection before the server would close it."""
+
+    def __init__(self):
+        super().__init__("admin")
+        self.connected_at = time.monotonic()
+
+    def request(self, *arguments):
+        if time.monotonic() - self.connected_at > ADMIN_CONNECTION_SECONDS:
+            self.close()
+            self.connected_at = time.monotonic()
+        return super().request(*arguments)
+
+
 def parse_json(response):
     headers = {name: value for name, value in response["headers"].items() if name.lower() != "content-length"}
     try:
@@ -106,7 +122,7 @@ class Node:
         environment.update(LD_PRELOAD=str(clock_library), TEST_CLOCK=str(self.directory / "clock"))
         with open(self.directory / "log", "wb") as log:
             self.process = subprocess.Popen(command, cwd=directory, env=environment, stdout=log, stderr=log)
-        self.admin = HttpClient("admin")
+        self.admin = AdminClient()
         try:
             self.wait_until_ready(is_cluster and is_new)
         except BaseException:
