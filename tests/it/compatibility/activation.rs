@@ -1,6 +1,6 @@
 //! Tests an upgrade from a cluster of the last release that has not activated apply version 11.
 
-use serde_json::json;
+use serde_json::{Value, json};
 use tollkeeper_testkit::{Fleet, binary, http};
 
 use super::releases::{Stored, last_release_binary};
@@ -10,11 +10,14 @@ const RELEASE: &str = "99ff5d5b";
 
 const LEARNER: usize = 3;
 
-/// Returns what is left of a level after a check at `node`, if the log decided it.
-fn upload(fleet: &Fleet, node: usize) -> Option<u64> {
+/// Sends a check to `node`. Returns what is left of the limit, or else the error's code.
+fn upload(fleet: &Fleet, node: usize) -> Value {
     let check = ["check", "shop", "PUT /files", "user=activation", "--json"];
-    let result = fleet.node(node).client_command(&check).json().remove(0);
-    result["limits"][0]["remaining"].as_u64().filter(|_| result["failed_open"] != true)
+    let mut result = fleet.node(node).client_command(&check).json().remove(0);
+    match result["error"]["code"].take() {
+        Value::Null => result["limits"][0]["remaining"].take(),
+        code => code,
+    }
 }
 
 /// A member that is down keeps the last release from activating the version.
@@ -58,11 +61,11 @@ fn a_node_is_not_ready_until_the_last_release_has_activated_version_11() {
     assert_not_ready(&fleet);
 
     // The others serve. The upgraded node applies their entries, and proposes nothing.
-    assert_eq!([upload(&fleet, leader), upload(&fleet, 2)], [Some(99), Some(98)]);
+    assert_eq!([upload(&fleet, leader), upload(&fleet, 2)], [99, 98]);
     let block = ["override", "set", "shop.storage", "user=activation", "block"];
     assert_eq!(fleet.admin_command(upgraded, &block).code, 2);
-    assert_eq!(upload(&fleet, upgraded), None);
-    assert_eq!(upload(&fleet, leader), Some(97));
+    assert_eq!(upload(&fleet, upgraded), "FAILED_OPEN");
+    assert_eq!(upload(&fleet, leader), 97);
     fleet.await_caught_up(upgraded, leader);
     assert_not_ready(&fleet);
     assert_eq!(fleet.node(upgraded).metric("tollkeeper_cluster_forwarded_total"), 0);
@@ -83,6 +86,6 @@ fn a_node_is_not_ready_until_the_last_release_has_activated_version_11() {
     let status = fleet.admin_command(upgraded, &["cluster", "status"]).assert_success();
     assert!(status.stdout.contains(" · active version 11\n"), "{}", status.stdout);
     assert_eq!(fleet.node(upgraded).metric("tollkeeper_cluster_active_version"), 11);
-    assert_eq!(upload(&fleet, upgraded), Some(96));
+    assert_eq!(upload(&fleet, upgraded), 96);
     fleet.assert_tables_are_equal();
 }
