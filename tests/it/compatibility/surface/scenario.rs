@@ -162,7 +162,13 @@ impl User<'_> {
         let search =
             r#"admin POST /v1/history/denials {"api":"paid","attributes":{"account":"p1"}}"#;
         self.await_answer(search, |list| has_parts(list, &["/unsearched/0"]));
-        self.use_other_node("", "policy history");
+        self.with_other_node("", |this| {
+            this.steps(&section("policy history"));
+            // The next policy gets a baseline only if this policy was observed for a second.
+            let outcomes = "admin GET /v1/policy/outcomes";
+            this.await_answer(outcomes, |answer| answer["after"]["seconds"].as_u64() > Some(0));
+            this.steps(&section("policy rollback"));
+        });
     }
 
     /// The steps disable a limit with `keep`. The resulting gap may appear in the totals after a
@@ -213,13 +219,17 @@ impl User<'_> {
 
     /// Starts a node with the newest policy and these flags, and runs a section of steps on it.
     fn use_other_node(&mut self, flags: &str, steps: &str) {
+        self.with_other_node(flags, |this| this.steps(&section(steps)));
+    }
+
+    fn with_other_node(&mut self, flags: &str, work: impl FnOnce(&mut Self)) {
         let serve = format!(
             "serve --policy newest.toml --admin-token-file token --workers 1 \
              --listen 127.0.0.1:0 {flags}"
         );
         let node = StartingDaemon::spawn(&mut self.command(&serve)).wait_ready();
         let ports = std::mem::replace(&mut self.ports, vec![("admin", node.admin)]);
-        self.steps(&section(steps));
+        work(self);
         self.ports = ports;
     }
 
