@@ -45,7 +45,7 @@ impl Encoding {
         };
         Err(io::Error::other(format!(
             "line {line} has {found}; save the file as UTF-8 text, or name its encoding with \
-             --encoding, such as windows-1252 or utf-16le"
+             --encoding, such as windows-1252, utf-16le or utf-16be"
         )))
     }
 }

@@ -140,7 +140,8 @@ pub enum NotReady {
     /// The log has entries of an earlier release, and none of the minimum apply version yet.
     #[error(
         "the cluster is at apply version {active}, but this release needs {APPLY_VERSION_MIN}: \
-         node {blocker} is down or older than 0.7.0; start it with 0.7.0 or later, or remove it"
+         node {blocker} is down or older than 0.7.0. If it is down, start or remove it. If it is \
+         older, restart this node with its old binary, or upgrade with all nodes stopped"
     )]
     OldVersion { active: u8, blocker: NodeId },
     /// The log is committing too slowly, or not at all.
