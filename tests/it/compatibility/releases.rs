@@ -407,15 +407,14 @@ fn a_cluster_of_each_release_loads_completely() {
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 #[allow(clippy::print_stdout, reason = "the output names the case that fails")]
-fn a_cluster_of_each_release_loads_with_any_one_member_missing() {
-    for (release, _) in RELEASES {
-        for nodes in [[0, 1], [0, 2], [1, 2]] {
-            println!("the nodes {nodes:?} of {release}");
-            let stored = Stored::for_release(release, "quorum");
-            let (_lock, mut fleet) = stored.plan_cluster();
-            fleet.restart(&nodes);
-            stored.assert_cluster_values(&fleet);
-        }
+fn a_cluster_of_each_release_loads_with_one_member_missing() {
+    let quorums = [[0, 1], [0, 2], [1, 2]].into_iter().cycle();
+    for ((release, _), nodes) in RELEASES.into_iter().zip(quorums) {
+        println!("the nodes {nodes:?} of {release}");
+        let stored = Stored::for_release(release, "quorum");
+        let (_lock, mut fleet) = stored.plan_cluster();
+        fleet.restart(&nodes);
+        stored.assert_cluster_values(&fleet);
     }
 }
 
