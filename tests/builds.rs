@@ -27,6 +27,8 @@ fn the_tests_use_all_that_the_first_run_has_built() {
     let built_twice: Vec<&String> = run_packages.difference(&of_tests).collect();
     assert!(built_twice.is_empty(), "extend the feature `testing` for {built_twice:#?}");
     assert_eq!(profiles().get("test"), None, "put these settings into `dev`");
+    // Macros ignore `lto`, but a dependency that they share with a test gets the test's setting.
+    assert_eq!(profiles()["dev"].get("lto"), None, "the tests would build all macros again");
 }
 
 /// `dist` inherits what `release` says about single packages.
