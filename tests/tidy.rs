@@ -104,6 +104,7 @@ const WITHOUT_CIRCLES: &[&str] = &[
     "replay",
     "redis_import",
     "cli",
+    "client",
 ];
 
 /// What pure code may use of `std` and `core::sync`. Atomics come from `engine::sync`, so that
@@ -226,6 +227,11 @@ const BREAKS: &[(&str, &str, &str)] = &[
         "crates/cluster/src/peer/net.rs",
         "fn f(_: super::LocalNode) {}",
         "`cluster::peer::handshake`",
+    ),
+    (
+        "protocol/src/client/error.rs",
+        "use super::Answer;",
+        "`client::error` imports `client::answer`",
     ),
     ("crates/engine/src/dead.rs", "//! Dead.", "no `mod`"),
     ("benches/cargo/dead.rs", "//! Dead.", "no `mod`"),
@@ -388,6 +394,7 @@ fn product_modules(files: &Files) -> Modules {
     while let Some(module) = next.pop() {
         let directory = match module.split_once("::").unwrap_or((&module, "")) {
             ("cli", rest) => format!("src/cli/{rest}"),
+            ("client", rest) => format!("protocol/src/client/{rest}"),
             (name, rest) => format!("crates/{}/src/{rest}", name.replace('_', "-")),
         };
         let directory = directory.trim_end_matches('/').replace("::", "/");

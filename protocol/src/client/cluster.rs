@@ -14,7 +14,6 @@
 
 mod attempts;
 mod drain;
-mod id_allocator;
 mod leader;
 mod resume;
 
@@ -28,6 +27,7 @@ use core::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::id_allocator::{Doubt, IdAllocator, IdGuard, NextId};
 use super::node_state::NodeState;
 use super::{
     Answer, AttemptAnswer, CheckArgs, Client, ClientError, Counters, DecisionRequest, Handle,
@@ -40,10 +40,8 @@ use crate::reservation::{ReservationId, Step};
 use crate::response::{ErrorAnswer, ReleaseAnswer, RenewAnswer, SetAnswer};
 use crate::status::Code;
 use drain::Drain;
-use id_allocator::{IdAllocator, IdGuard, NextId};
 use leader::LeaderPreference;
 use outage::OutageState;
-pub(super) use resume::Doubt;
 
 /// Evaluates `$call` on one node after another, until the outcome is final or time runs out.
 ///
@@ -97,7 +95,7 @@ struct Inner {
     preferred: AtomicUsize,
     leader_preference: LeaderPreference,
     drain: Drain,
-    ids: IdAllocator,
+    ids: Arc<IdAllocator>,
     deadline: Duration,
     backoff: Duration,
     outage: std::sync::Mutex<OutageState>,
@@ -175,7 +173,6 @@ impl Cluster {
     fn new(nodes: Vec<Client>, preferred: usize, steady_retry: Option<SteadyRetry>) -> Self {
         let Options { deadline, backoff_min: backoff, .. } = nodes[preferred].state.options;
         let preferred = AtomicUsize::new(preferred);
-        let id_allocator = IdAllocator::default();
         let outage = OutageState::new(nodes.len()).into();
         let leader_preference = LeaderPreference::new(nodes.len());
         Self(Arc::new(Inner {
@@ -183,7 +180,7 @@ impl Cluster {
             preferred,
             leader_preference,
             drain: Drain::default(),
-            ids: id_allocator,
+            ids: Arc::default(),
             deadline,
             backoff,
             outage,
@@ -261,7 +258,7 @@ impl Cluster {
                 let attempt = |args| async move {
                     Ok((self.attempt_waiting_check(handle, args, first).await?, ()))
                 };
-                let wait = waiter.wait_for_decision(answer, Some(self), args.clone(), attempt);
+                let wait = waiter.wait_for_decision(answer, self, args.clone(), attempt);
                 let outcome = Box::pin(wait).await;
                 self.preferred().or_denial(outcome)
             }
@@ -295,7 +292,7 @@ impl Cluster {
             |node, args, decision_request| self.attempt_at(node, handle, args, decision_request);
         let on_doubt = |attempt: &mut AttemptAnswer, id| {
             if let Some(waiter) = &mut attempt.waiter {
-                waiter.doubt = Some(Box::new(Doubt::new(self.clone(), id)));
+                waiter.doubt = Some(Box::new(Doubt::new(self.0.ids.clone(), id)));
             }
         };
         self.exact_or_fallback(args, decision_request, call, on_doubt).await
@@ -303,8 +300,9 @@ impl Cluster {
 
     /// Makes one attempt on `node`.
     ///
-    /// A node that runs an older release may fail open when it has no quorum. With `SteadyRetry`
-    /// that response becomes an error, so that the next node counts the request.
+    /// A node may fail open without a log entry even before the last attempt, for example under an
+    /// operator's outage override. With `SteadyRetry` that response becomes an error, so that the
+    /// next node can count the request.
     async fn attempt_at(
         &self,
         node: &Client,

@@ -29,7 +29,6 @@ use super::error::{ClientError, ServerError};
 use super::handshake::{Connection, READ_BYTES, ReadHalf, WriteHalf, open};
 use super::node_state::NodeState;
 use super::options::Event;
-use super::permit_wait::{leave_command, provisional_ticket};
 use crate::framing::next_frame;
 use crate::header::{CALL_FIELD, Envelope, FLAGS_FIELD, Flags, OP_FIELD, Op};
 use crate::limits::ANSWER_BYTES_MAX;
@@ -37,6 +36,7 @@ use crate::permit::Permit;
 use crate::request::{Ping, Release, Reply, Request};
 use crate::reservation::{FollowUp, Receipt, Step};
 use crate::response::{Answer, Response};
+use crate::wait::{Ticket, Wait};
 
 /// No more commands are dequeued while this much output is unwritten.
 const WRITE_BYTES_MAX: usize = 128 * 1024;
@@ -443,4 +443,23 @@ impl<'s> Driver<'s> {
         self.last_write_at = Instant::now();
         None
     }
+}
+
+/// Returns the command that removes the check with `ticket` from the queue.
+pub(super) fn leave_command(ticket: Ticket) -> Command {
+    Command::without_reply(wait_frame(ticket, Duration::ZERO))
+}
+
+pub(super) fn wait_frame(ticket: Ticket, timeout: Duration) -> Vec<u8> {
+    let timeout_nanos = u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX);
+    let mut frame = Vec::new();
+    // Encoding a `WAIT` never fails.
+    let _ = Wait { ticket, timeout_nanos }.encode(Envelope::UNNUMBERED, &mut frame);
+    frame
+}
+
+/// Returns the ticket in `frame` if it is a provisional denial.
+pub(super) fn provisional_ticket(frame: &[u8]) -> Option<Ticket> {
+    let (frame, _) = next_frame(frame, ANSWER_BYTES_MAX).ok()??;
+    Ticket::take(&mut frame.message(), Flags::WAITING)
 }

@@ -26,6 +26,7 @@ mod connection;
 mod error;
 mod handle;
 mod handshake;
+mod id_allocator;
 mod node_state;
 mod options;
 mod permit_wait;
@@ -243,7 +244,7 @@ impl Client {
                 let attempt = |args| async move {
                     Ok((self.decide_or_fail(handle, &args, decision_request).await?, ()))
                 };
-                let wait = waiter.wait_for_decision(answer, None, args.clone(), attempt);
+                let wait = waiter.wait_for_decision(answer, self, args.clone(), attempt);
                 self.or_denial(Box::pin(wait).await)
             }
             outcome => outcome.map(|attempt| attempt.answer),
@@ -354,7 +355,7 @@ impl Client {
         if let Some(last) = &args.last_answer {
             *last.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = frame.clone();
         }
-        Ok((decode_answer(&frame, Some(description))?, permit_wait::provisional_ticket(&frame)))
+        Ok((decode_answer(&frame, Some(description))?, connection::provisional_ticket(&frame)))
     }
 
     /// Checks inline limits, which the caller defines instead of the policy, and charges all of

@@ -13,14 +13,14 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
-use super::cluster::Doubt;
-use super::connection::Command;
-use super::{Answer, CheckArgs, Client, ClientError, Cluster, Description, OnUnavailable};
+use super::connection::{leave_command, wait_frame};
+use super::id_allocator::Doubt;
+use super::{Answer, CheckArgs, Client, ClientError, Description, OnUnavailable};
 use crate::framing::{Message, next_frame};
-use crate::header::{Envelope, Flags, Op};
+use crate::header::Op;
 use crate::limits::ANSWER_BYTES_MAX;
 use crate::status::Decision;
-use crate::wait::{Ticket, Wait, WaitAnswer};
+use crate::wait::{Ticket, WaitAnswer};
 
 /// The client gives up after this long. The longest `delay` of a policy is shorter.
 const WAIT_MAX: Duration = Duration::from_secs(11 * 60);
@@ -111,6 +111,30 @@ impl Client {
     }
 }
 
+/// The nodes to which a waiting check can move.
+pub(super) trait Failover {
+    /// Returns the node that calls try first.
+    fn preferred_node(&self) -> &Client;
+
+    /// Returns the time after which a call with `deadline` moves on to the next node.
+    fn attempt_timeout(&self, deadline: Duration) -> Duration;
+
+    /// Prefers the node after `node`, unless the client has already left `node`.
+    fn fail_over_from(&self, node: &Client);
+}
+
+impl Failover for Client {
+    fn preferred_node(&self) -> &Client {
+        self
+    }
+
+    fn attempt_timeout(&self, deadline: Duration) -> Duration {
+        deadline
+    }
+
+    fn fail_over_from(&self, _: &Client) {}
+}
+
 /// A check's place in a node's queue for permits. Dropping the waiter leaves the queue.
 pub(super) struct Waiter {
     node: Client,
@@ -131,11 +155,11 @@ impl Waiter {
 
     /// Waits for a permit, and returns the check's decision with the guard of its attempt.
     ///
-    /// `attempt` sends the check again. `cluster` is `None` for a single-node client.
+    /// `attempt` sends the check again.
     pub(super) async fn wait_for_decision<G: Default, F>(
         mut self,
         mut denial: Answer,
-        cluster: Option<&Cluster>,
+        nodes: &impl Failover,
         args: CheckArgs,
         attempt: impl Fn(CheckArgs) -> F,
     ) -> Result<(Answer, G), Box<FailedWait>>
@@ -143,7 +167,7 @@ impl Waiter {
         F: Future<Output = Result<(AttemptAnswer, G), ClientError>>,
     {
         let mut args = args.with_named_slots(&self.written_for);
-        let timeout = self.wait_timeout(cluster, &args);
+        let timeout = self.wait_timeout(nodes, &args);
         let mut next_wait_at = Instant::now();
         let gives_up_at = next_wait_at + WAIT_MAX;
         // At most one per attempt, so `WAIT_MAX` and `WAIT_INTERVAL_MIN` bound the length.
@@ -160,13 +184,13 @@ impl Waiter {
             }
             next_wait_at = Instant::now() + WAIT_INTERVAL_MIN;
             let outcome = self.send_wait(timeout).await;
-            if let (Err(ClientError::TimedOut { .. }), Some(cluster)) = (&outcome, cluster) {
-                cluster.fail_over_from(&self.node);
+            if matches!(outcome, Err(ClientError::TimedOut { .. })) {
+                nodes.fail_over_from(&self.node);
             }
             // The node does not know that the check already holds a permit.
             let has_won = late.iter_mut().any(LateResponses::has_new_permit);
             // Waiters at a follower lose to those at the leader, so follow the client's other calls.
-            if !self.is_at_preferred_node(cluster) {
+            if !self.is_at_preferred_node(nodes) {
                 self.leave();
             } else if !has_won && matches!(outcome, Ok(WaitAnswer { is_ready: false })) {
                 continue;
@@ -185,7 +209,7 @@ impl Waiter {
                 }
                 None if answer.failed_open && answer.provenance.log_index == 0 => break,
                 None => {
-                    self.is_queued &= !self.is_at_preferred_node(cluster);
+                    self.is_queued &= !self.is_at_preferred_node(nodes);
                     if answer.permit.is_some() {
                         late.into_iter().for_each(LateResponses::keep);
                     }
@@ -198,15 +222,14 @@ impl Waiter {
 
     /// Returns the timeout of one attempt, unless a held response would then look like a stalled
     /// connection.
-    fn wait_timeout(&self, cluster: Option<&Cluster>, args: &CheckArgs) -> Duration {
+    fn wait_timeout(&self, nodes: &impl Failover, args: &CheckArgs) -> Duration {
         let options = &self.node.state.options;
         let deadline = args.deadline.unwrap_or(options.deadline);
-        let timeout = cluster.map_or(deadline, |cluster| cluster.attempt_timeout(deadline));
-        timeout.min(options.stalled_after).max(WAIT_TIMEOUT_MIN)
+        nodes.attempt_timeout(deadline).min(options.stalled_after).max(WAIT_TIMEOUT_MIN)
     }
 
-    fn is_at_preferred_node(&self, cluster: Option<&Cluster>) -> bool {
-        cluster.is_none_or(|cluster| cluster.preferred().is_same_node(&self.node))
+    fn is_at_preferred_node(&self, nodes: &impl Failover) -> bool {
+        nodes.preferred_node().is_same_node(&self.node)
     }
 
     async fn send_wait(&self, timeout: Duration) -> Result<WaitAnswer, ClientError> {
@@ -228,25 +251,6 @@ impl Drop for Waiter {
     fn drop(&mut self) {
         self.leave();
     }
-}
-
-/// Returns the command that removes the check with `ticket` from the queue.
-pub(super) fn leave_command(ticket: Ticket) -> Command {
-    Command::without_reply(wait_frame(ticket, Duration::ZERO))
-}
-
-fn wait_frame(ticket: Ticket, timeout: Duration) -> Vec<u8> {
-    let timeout_nanos = u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX);
-    let mut frame = Vec::new();
-    // Encoding a `WAIT` never fails.
-    let _ = Wait { ticket, timeout_nanos }.encode(Envelope::UNNUMBERED, &mut frame);
-    frame
-}
-
-/// Returns the ticket in `frame` if it is a provisional denial.
-pub(super) fn provisional_ticket(frame: &[u8]) -> Option<Ticket> {
-    let (frame, _) = next_frame(frame, ANSWER_BYTES_MAX).ok()??;
-    Ticket::take(&mut frame.message(), Flags::WAITING)
 }
 
 /// Returns the message in `frame` if it is the response to a `WAIT` request.

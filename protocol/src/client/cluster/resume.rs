@@ -8,47 +8,31 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::Cluster;
+use crate::client::permit_wait::Failover;
 use crate::client::{
     Answer, AttemptAnswer, CheckArgs, Client, ClientError, DecisionRequest, Handle, LateResponses,
     decode_answer,
 };
-use crate::request::RequestId;
 
-/// An attempt that may have been charged, although its retry got a provisional denial. All later
-/// attempts must use its id, which stays pinned until this value is dropped.
-pub(in crate::client) struct Doubt {
-    cluster: Cluster,
-    pub(in crate::client) id: RequestId,
-}
-
-impl Doubt {
-    pub(super) fn new(cluster: Cluster, id: RequestId) -> Self {
-        cluster.0.ids.pin(id);
-        Self { cluster, id }
+impl Failover for Cluster {
+    fn preferred_node(&self) -> &Client {
+        self.preferred()
     }
-}
 
-impl Drop for Doubt {
-    fn drop(&mut self) {
-        self.cluster.0.ids.unpin(self.id);
-    }
-}
-
-impl Cluster {
-    /// Returns the time after which a call with `deadline` moves on to the next node.
-    pub(in crate::client) fn attempt_timeout(&self, deadline: Duration) -> Duration {
+    fn attempt_timeout(&self, deadline: Duration) -> Duration {
         self.attempts(Instant::now() + deadline).begin().1
     }
 
-    /// Prefers the node after `node`, unless the client has already left `node`.
-    pub(in crate::client) fn fail_over_from(&self, node: &Client) {
+    fn fail_over_from(&self, node: &Client) {
         let (nodes, from) = (&self.0.nodes, self.0.preferred.load(Relaxed));
         if nodes[from].is_same_node(node) {
             let to = (from + 1) % nodes.len();
             let _ = self.0.preferred.compare_exchange(from, to, Relaxed, Relaxed);
         }
     }
+}
 
+impl Cluster {
     /// Makes one attempt of a check that can wait. Releases a permit that arrives after the check
     /// has ended, unless a retry with the caller's idempotency key would get that permit.
     pub(super) async fn attempt_waiting_check(

@@ -11,6 +11,7 @@ use tokio::time::timeout;
 use super::{Cluster, SteadyRetry};
 use crate::client::connection::Command;
 use crate::client::node_state::NodeState;
+use crate::client::permit_wait::Failover;
 use crate::client::{
     CheckArgs, Client, ClientError, DecisionRequest, Handle, Options, SecretFiles, decode_response,
 };

@@ -121,8 +121,7 @@ impl Limiter {
             Ok((AttemptAnswer { answer, waiter: waiting.map(|waiting| waiting.0) }, permit))
         };
         let (waiter, args) = *waiting;
-        let wait =
-            Box::pin(waiter.wait_for_decision(answer, Some(self.state.cluster()), args, attempt));
+        let wait = Box::pin(waiter.wait_for_decision(answer, self.state.cluster(), args, attempt));
         tokio::select! {
             biased;
             () = caller_left => Ok(None),

@@ -124,7 +124,9 @@ impl LimiterState {
         }
     }
 
-    /// Prepares the API if necessary, and requests a decision. Leaves `args` as it was.
+    /// Prepares the API if necessary, and requests a decision within the rest of the deadline.
+    ///
+    /// The deadline in `args` is restored when the call completes, but not if it is cancelled.
     pub(super) async fn decide(
         &self,
         args: &mut CheckArgs,

@@ -4,6 +4,7 @@
 //! retried must stay inside that window, so a session issues no key that would push it out.
 
 use alloc::collections::BTreeSet;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -11,7 +12,7 @@ use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 use tokio::time::Instant;
 
-use crate::client::Session;
+use super::Session;
 use crate::request::RequestId;
 
 /// The maximum number of sessions per client. Each supports one window's worth of concurrent
@@ -116,6 +117,26 @@ impl Drop for IdGuard<'_> {
     }
 }
 
+/// An attempt that may have been charged, although its retry got a provisional denial. All later
+/// attempts must use its id, which stays pinned until this value is dropped.
+pub(super) struct Doubt {
+    ids: Arc<IdAllocator>,
+    pub(super) id: RequestId,
+}
+
+impl Doubt {
+    pub(super) fn new(ids: Arc<IdAllocator>, id: RequestId) -> Self {
+        ids.pin(id);
+        Self { ids, id }
+    }
+}
+
+impl Drop for Doubt {
+    fn drop(&mut self) {
+        self.ids.unpin(self.id);
+    }
+}
+
 impl IdAllocator {
     fn lock(&self) -> MutexGuard<'_, Vec<TrackedSession>> {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
@@ -147,7 +168,7 @@ impl IdAllocator {
 
     /// Keeps `id` inside its session's window until [`unpin`](Self::unpin), if that session is one
     /// of the oldest `PINNED_SESSIONS_MAX`. Otherwise the server may forget the id.
-    pub(super) fn pin(&self, id: RequestId) {
+    fn pin(&self, id: RequestId) {
         let mut sessions = self.lock();
         let mut oldest = sessions.iter_mut().take(PINNED_SESSIONS_MAX);
         if let Some(tracked) = oldest.find(|tracked| tracked.session.number() == id.session) {
@@ -155,7 +176,7 @@ impl IdAllocator {
         }
     }
 
-    pub(super) fn unpin(&self, id: RequestId) {
+    fn unpin(&self, id: RequestId) {
         for tracked in
             self.lock().iter_mut().filter(|tracked| tracked.session.number() == id.session)
         {
