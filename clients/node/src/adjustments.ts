@@ -1,5 +1,6 @@
 // Validates the arguments of `Client.adjust` and converts them to wire values.
 
+import type { Adjustment } from "./requests";
 import { invalid } from "./values";
 import { Flag } from "./wire";
 
@@ -24,15 +25,6 @@ export interface AdjustOptions {
   charged?: { clusterTime?: string | undefined } | Date | undefined;
   /** An idempotency key of 1 to 255 bytes. With a key, the call is safe to retry after an error. */
   requestId?: string | undefined;
-}
-
-/** A validated adjustment, ready to encode. A timestamp of 0 or an empty `requestId` is absent. */
-export interface Adjustment {
-  flags: number;
-  units: number;
-  chargedClusterNs: bigint;
-  chargedWallNs: bigint;
-  requestId: string;
 }
 
 /** Validates an adjustment. Throws an `invalid` error if the units or options are not allowed. */

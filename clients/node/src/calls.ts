@@ -3,7 +3,6 @@
 // pending. The last quarter of the timeout is reserved for a final attempt, which a node may decide
 // by local fallback.
 
-import type { Adjustment } from "./adjustments";
 import * as answers from "./answers";
 import type { Receiver } from "./connection";
 import { cannotDecide, Code, type ErrorKind, kindOf, messageOf, TollkeeperError } from "./errors";
@@ -50,7 +49,7 @@ export interface Question {
   reserve?: { leaseMs: number; atLeast: Amounts | undefined };
   /** Restricts a SET or ADJUST to one limit: `NAME`, or `NAME.WINDOW` to select a window. */
   limit?: string | undefined;
-  adjustment?: Adjustment;
+  adjustment?: requests.Adjustment;
   /** A check stops waiting for a permit when this caller leaves. */
   caller?: Caller | undefined;
   /** Present in each attempt of a check that has waited for a permit. */
@@ -175,7 +174,11 @@ export class Calls {
   }
 
   /** Applies an adjustment and resolves to the number of counters found. */
-  adjust(lookup: Lookup, limit: string | undefined, adjustment: Adjustment): Promise<number> {
+  adjust(
+    lookup: Lookup,
+    limit: string | undefined,
+    adjustment: requests.Adjustment,
+  ): Promise<number> {
     const { flags } = adjustment;
     return this.start({ op: Op.adjust, flags, lookup, costs: undefined, limit, adjustment });
   }
@@ -188,6 +191,14 @@ export class Calls {
   /** Sends a change to a permit or reservation. */
   change<T>(change: Change<T>): Promise<T> {
     return this.start(change);
+  }
+
+  /** Releases a permit. Resolves to `false` if the permit was no longer held. */
+  async release(id: Uint8Array): Promise<boolean> {
+    const write = (out: Writer): void => {
+      requests.change(out, id);
+    };
+    return (await this.change({ op: Op.release, read: answers.held, write })) > 0;
   }
 
   /**
@@ -463,7 +474,10 @@ export class Calls {
     const { session, sequence, doubts } = call;
     if (session && doubts > 1) place.keptId = { session, sequence };
     if (question.waiter) question.waiter.place = place;
-    const started = question.waiter ? undefined : this.permitWaits.enqueue(question, place);
+    const resume = (waiter: Waiter): Promise<answers.Verdict> =>
+      this.decide({ ...question, flags: question.flags | Flag.resumed, waiter });
+    const check = { caller: question.caller, resume };
+    const started = question.waiter ? undefined : this.permitWaits.enqueue(check, place);
     if (place.keptId) call.heir = question.waiter ?? started;
     this.succeed(call, started?.result ?? place.denial);
   }

@@ -26,8 +26,8 @@ export class Permit {
   }
 
   /** Releases the permit's units. Resolves to `false` if the permit was no longer held. */
-  async release(): Promise<boolean> {
-    return (await change(this.calls, Op.release, answers.held, this.id)) > 0;
+  release(): Promise<boolean> {
+    return this.calls.release(this.id);
   }
 
   /**

@@ -1,6 +1,5 @@
 // Encodes request bodies (SPEC.md, section 5). All values must already be validated.
 
-import type { Adjustment } from "./adjustments";
 import type { Handle } from "./answers";
 import { Flag, type Writer } from "./wire";
 
@@ -32,6 +31,15 @@ export interface Amount {
   amount: number;
   /** The minimum acceptable amount. Used only by PROLONG. */
   atLeast?: number;
+}
+
+/** A validated adjustment, ready to encode. A timestamp of 0 or an empty `requestId` is absent. */
+export interface Adjustment {
+  flags: number;
+  units: number;
+  chargedClusterNs: bigint;
+  chargedWallNs: bigint;
+  requestId: string;
 }
 
 /** Encodes a HELLO request for protocol version 1. */

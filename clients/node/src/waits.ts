@@ -6,14 +6,13 @@
 import { setTimeout as sleep } from "node:timers/promises";
 
 import * as answers from "./answers";
-import type { Calls, Question } from "./calls";
 import type { Connection } from "./connection";
 import { messageOf, TollkeeperError } from "./errors";
 import { type Exchange, onEnd, type Upgrade } from "./exchange";
-import { Permit } from "./leases";
-import type { Link, Session } from "./nodes";
+import type { Log } from "./log";
+import type { Link, Nodes, Session } from "./nodes";
 import * as requests from "./requests";
-import { Flag, Op, type Writer } from "./wire";
+import { Op, type Writer } from "./wire";
 
 /** Exceeds the longest `delay` that a policy can have, so only a faulty server reaches this. */
 const WAIT_MS_MAX = 11 * 60_000;
@@ -23,6 +22,20 @@ const WAIT_INTERVAL_MS_MIN = 10;
 
 /** An object that tells when the caller of a check leaves. */
 export type Caller = Exchange | Upgrade | { signal: AbortSignal };
+
+/** The parts of a client that its waiting checks use. */
+interface Calls {
+  readonly log: Log;
+  readonly nodes: Nodes;
+  release(permit: Uint8Array): Promise<boolean>;
+}
+
+/** A check that has received a provisional denial. */
+interface Check {
+  caller: Caller | undefined;
+  /** Makes the check's next attempt. */
+  resume: (waiter: Waiter) => Promise<answers.Verdict>;
+}
 
 /** A check's place in the queue of the node that sent `denial`. */
 export interface Place {
@@ -46,12 +59,12 @@ export class PermitWaits {
   }
 
   /** Starts the wait after a check's first provisional denial, unless the check cannot wait. */
-  enqueue(question: Question, place: Place): Waiter | undefined {
+  enqueue(check: Check, place: Place): Waiter | undefined {
     if (this.isClosed || this.waiters.size >= WAITERS_MAX) {
       leaveQueue(place.link.connection, place.ticket);
       return undefined;
     }
-    const waiter = new Waiter(this.calls, question, place);
+    const waiter = new Waiter(this.calls, check, place);
     const remove = (): boolean => this.waiters.delete(waiter);
     this.waiters.add(waiter);
     waiter.result.then(remove, remove);
@@ -80,7 +93,7 @@ export class Waiter {
 
   constructor(
     private readonly calls: Calls,
-    private readonly question: Question,
+    private readonly check: Check,
     public place: Place,
   ) {
     this.result = this.run();
@@ -94,7 +107,7 @@ export class Waiter {
 
   private async run(): Promise<answers.Verdict> {
     const timer = setTimeout(this.stop, WAIT_MS_MAX);
-    const { caller } = this.question;
+    const { caller } = this.check;
     const signal = caller && "signal" in caller ? caller.signal : undefined;
     if (caller && !("signal" in caller)) onEnd(caller, this.handleLeave);
     if (signal?.aborted) this.handleLeave();
@@ -128,14 +141,13 @@ export class Waiter {
 
   /** Resolves to the decision, or to `undefined` if the check is stopped or gets no decision. */
   private async decide(): Promise<answers.Verdict | undefined> {
-    const { calls, question } = this;
-    const attempt = { ...question, flags: question.flags | Flag.resumed, waiter: this };
+    const { nodes } = this.calls;
     while (await this.waitForTurn()) {
       this.isWoken = false;
       const { link, ticket } = this.place;
-      if (calls.nodes.link?.connection !== link.connection) leaveQueue(link.connection, ticket);
+      if (nodes.link?.connection !== link.connection) leaveQueue(link.connection, ticket);
       try {
-        const verdict = await calls.decide(attempt);
+        const verdict = await this.check.resume(this);
         if (!verdict.ticket) return verdict;
       } catch (error) {
         if (error instanceof TollkeeperError) return undefined;
@@ -195,7 +207,7 @@ export class Waiter {
 
   private async release(permit: answers.Lease): Promise<void> {
     try {
-      await new Permit(this.calls, permit).release();
+      await this.calls.release(permit.id);
     } catch (error) {
       this.calls.log.warn("permit", `a permit was not released: ${messageOf(error)}`);
     }

@@ -8,16 +8,14 @@ import asyncio
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
+from typing import Any, Protocol
 
 from . import forks, requests
 from .answers import BadAnswer, Error, Handle, Refused
 from .connection import Connection
-from .log import UNDECIDED
+from .log import UNDECIDED, Log
 from .requests import RESUMED, Request
-
-# Only annotations use these, and `client` imports this module.
-lazy from .client import AsyncClient, _Tries
+from .tries import _Tries
 
 # The server ends a wait after the limit's `delay`, which is at most 10 minutes.
 WAIT_SECONDS_MAX = 660.0
@@ -41,10 +39,26 @@ class Queued(Exception):
         self.connection.send_and_forget(requests.wait(self.ticket, 0))
 
 
+class _Client(Protocol):
+    """The parts of `AsyncClient` that a waiter uses."""
+
+    _connection: Connection | None
+    _is_closing: bool
+    _log: Log
+    _try_timeout: float
+    _waiters: set[Waiter[Any]]
+
+    async def _perform[T](self, api: str, request: Callable[[Handle], Request[T]], *, kept: _Tries | None) -> T: ...
+
+    def _end_tries(self, tries: _Tries) -> None: ...
+
+    def _retire_unless_slow(self, connection: Connection, sent_at: float, error: OSError) -> None: ...
+
+
 class Waiter[T]:
     """A check from its first provisional denial until its decision. Use it only on the client's event loop."""
 
-    def __init__(self, client: AsyncClient, api: str, request: Callable[[Handle], Request[T]], queued: Queued) -> None:
+    def __init__(self, client: _Client, api: str, request: Callable[[Handle], Request[T]], queued: Queued) -> None:
         self.has_ended = self.has_decision = False
         self._client, self._api, self._request, self._queued = client, api, request, queued
         self._ends_at, self._process = time.monotonic() + WAIT_SECONDS_MAX, forks.current_process()
