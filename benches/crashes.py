@@ -10,10 +10,9 @@ import contextlib
 import json
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
 
-from servers import Node, planned, start
+from servers import Node, planned, start, until
 
 POLICY = """schema = 1
 [api.shop]
@@ -25,7 +24,6 @@ minute = { per = ["customer"], sliding.tier = { free = "15/min", basic = "112/mi
 """
 PERCENT_MAX = {"month": 2.4, "minute": 38.0}
 PAUSE = 5
-PATIENCE = 90
 
 
 def crash(victims: list[Node]) -> None:
@@ -50,14 +48,6 @@ def lost(nodes: list[Node], tier: str) -> dict[str, float]:
     return largest
 
 
-def until(is_done: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE
-    while not is_done():
-        if time.monotonic() > deadline:
-            sys.exit("the cluster did not get ready")
-        time.sleep(0.2)
-
-
 def main(binary: str, seconds: int) -> bool:
     most = {(tier, limit): 0.0 for tier in ("free", "basic", "pro") for limit in PERCENT_MAX}
     with planned(binary, POLICY, 3) as nodes:
@@ -70,7 +60,7 @@ def main(binary: str, seconds: int) -> bool:
         for victims in [nobody, *singles, *[nodes] * 10, *[nobody] * 6]:
             crash(victims)
             next_at = time.monotonic() + PAUSE
-            until(lambda: lost(nodes, "pro"))
+            until("the cluster is ready", lambda: lost(nodes, "pro"))
             while time.monotonic() < next_at:
                 for (tier, limit), before in most.items():
                     most[tier, limit] = max(before, lost(nodes, tier).get(limit, 0))

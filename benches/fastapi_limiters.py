@@ -18,14 +18,14 @@ import contextlib
 import importlib
 import os
 import re
-import socket
 import statistics
-import subprocess
 import sys
 import time
 from pathlib import Path
 from typing import Any
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tests/support"))
+from harness import free_port, is_listening, start_server
 from servers import planned, start
 
 CONNECTIONS, KEYS = 32, 1000
@@ -93,18 +93,11 @@ def cpu_seconds(pid: int | None) -> float:
     return sum(int(thread.read_text().split()[0]) for thread in threads) / 1e9
 
 
-def start_other(stack: contextlib.ExitStack, *command: str) -> tuple[int, int]:
+def start_other(stack: contextlib.ExitStack, directory: Path, *command: str) -> tuple[int, int]:
     """Puts a free port in place of `PORT`. Returns the process id and the port once that is open."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     arguments = [re.sub(r"\bPORT$", str(port), word) for word in command]
-    child = stack.enter_context(subprocess.Popen(arguments, stdout=subprocess.DEVNULL))
-    stack.callback(child.terminate)
-    while child.poll() is None:
-        with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port)):
-            return child.pid, port
-        time.sleep(0.1)
-    raise RuntimeError(f"{arguments} ended with {child.returncode}")
+    return start_server(stack, arguments, directory / f"{port}.log", lambda: is_listening(port)).pid, port
 
 
 def compare(program: str, rounds: int = 5, seconds: int = 2) -> None:
@@ -112,10 +105,10 @@ def compare(program: str, rounds: int = 5, seconds: int = 2) -> None:
         [node] = stack.enter_context(planned(program, POLICY))
         start([node])
         ours = node.process.pid, node.ports["listen"]
-        redis = start_other(stack, "redis-server", "--bind", "127.0.0.1", "--port", "PORT", "--save", "")
+        redis = start_other(stack, node.directory, "redis-server", "--bind", "127.0.0.1", "--port", "PORT", "--save", "")
         servers = {BARE: (None, 0), OURS: ours, SLOWAPI: redis, SLOWAPI_PLAIN: redis}
         this = sys.executable, "-B", os.path.abspath(__file__), "--serve"
-        apps = {kind: start_other(stack, *this, kind, "PORT", str(server[1])) for kind, server in servers.items()}
+        apps = {kind: start_other(stack, node.directory, *this, kind, "PORT", str(server[1])) for kind, server in servers.items()}
         figures: dict[str, list[list[float]]] = {kind: [] for kind in apps}
         for turn in [0.5] + [seconds] * rounds:
             for kind, (pid, port) in apps.items():

@@ -24,10 +24,9 @@ from collections import defaultdict, deque
 from contextlib import ExitStack
 from pathlib import Path
 
-from servers import planned, start
+from servers import planned, start, until
 
 KEYS = 10_000
-TRIES_MAX = 100
 ANSWER_SECONDS_MAX = 10
 SETUPS = ("one", "memory", "log")
 POLICY = """schema = 1
@@ -171,12 +170,12 @@ def serve(stack: ExitStack, binary: str, setup: str) -> list[dict[str, int]]:
 
 def succeed(command: list[str], wanted: str = "") -> None:
     """Repeats a command until it exits 0 and prints `wanted`."""
-    for _ in range(TRIES_MAX):
+
+    def has_succeeded() -> bool:
         ran = subprocess.run(command, capture_output=True, text=True, check=False)
-        if ran.returncode == 0 and wanted in ran.stdout:
-            return
-        time.sleep(0.1)
-    raise SystemExit(f"{command} printed: {ran.stdout}{ran.stderr}")
+        return ran.returncode == 0 and wanted in ran.stdout
+
+    until(f"{command} prints {wanted!r}", has_succeeded)
 
 
 def take_turn(idle: deque[Client], rate: int, seconds: float) -> list[int]:

@@ -29,12 +29,13 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tests/support"))
+from harness import kill, spawn, until_async
 from servers import Node, Ports
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -106,14 +107,6 @@ async def fetch(host: str, port: int, path: str, team: str = "") -> tuple[int, s
     return 0, ""
 
 
-async def until(what: str, holds: Callable[[], Awaitable[bool]]) -> None:
-    deadline = time.monotonic() + PATIENCE
-    while not await holds():
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"this never happened: {what}")
-        await asyncio.sleep(0.1)
-
-
 async def upstream(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     with suppress(OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
         while await reader.readuntil(b"\r\n\r\n"):
@@ -132,13 +125,11 @@ class Stage:
     def spawn(self, name: str, command: list[str], variables: dict[str, str]) -> None:
         self.kill(name)
         Path(name).mkdir(exist_ok=True)
-        with open(f"{name}/log", "a") as log:
-            self.processes[name] = subprocess.Popen(command, cwd=name, env=os.environ | variables, stdout=log, stderr=log)
+        self.processes[name] = spawn(command, Path(name, "log"), cwd=name, env=os.environ | variables)
 
     def kill(self, name: str) -> None:
         if process := self.processes.pop(name, None):
-            process.kill()
-            process.wait()
+            kill(process)
 
     async def command(self, *words: str) -> bool:
         process = await asyncio.create_subprocess_exec(self.binary, *words, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
@@ -166,13 +157,13 @@ class Stage:
         Path("policy.toml").write_text(POLICY)
         names = [f"{node}=127.0.0.{node},tollkeeper" for node in NODES]
         for words in (["ca"], ["node", "--cluster=bench", *names], ["client", "gateway"]):
-            await until("the certificates are made", partial(self.command, "cert", *words))
+            await until_async("the certificates are made", partial(self.command, "cert", *words))
         for node in NODES:
             await asyncio.start_server(partial(self.carry, node), f"127.0.0.{node}", self.ports["proxy"])
             self.start_node(node)
         members = [f"--member={node}={self.address(node, 'proxy')}" for node in NODES]
         init = partial(self.command, "cluster", "init", f"--admin={self.address(1, 'admin')}", *members)
-        await until("the cluster is made", init)
+        await until_async("the cluster is made", init)
 
     async def carry(self, node: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Passes a connection on to a node. Nothing flows while one of its two ends is cut off."""
@@ -204,7 +195,7 @@ class Stage:
         async def are_ready() -> bool:
             return sum([await self.metric(node, "cluster_in_contact") for node in NODES]) == len(NODES)
 
-        await until("all nodes are ready", are_ready)
+        await until_async("all nodes are ready", are_ready)
         leads = {node: await self.metric(node, "cluster_leader") for node in NODES}
         return sorted(NODES, key=lambda node: -leads[node])
 
@@ -311,7 +302,7 @@ async def try_fault(stage: Stage, fault: str, fronts: list[str]) -> bool:
         stage.start_application(nodes)
     everybody = [Customers(front, stage.ports[front], fault) for front in fronts]
     for customers in everybody:
-        await until(f"{customers.front} denies", customers.is_spent)
+        await until_async(f"{customers.front} denies", customers.is_spent)
     await asyncio.sleep(1)
     before = {node: await stage.metric(node, "local_answers_total") for node in NODES}
     sending = [customers.send(place / len(fronts) / len(KINDS)) for place, customers in enumerate(everybody)]

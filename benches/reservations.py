@@ -12,60 +12,15 @@ So compare the rows with each other.
 import argparse
 import json
 import os
-import socket
 import statistics
 import subprocess
-import tempfile
-import time
-import urllib.request
-from contextlib import ExitStack
 from pathlib import Path
+
+from servers import planned, start
 
 # Connections, and requests in flight on each.
 LOADS = [(1, 1), (50, 1), (50, 16)]
 KINDS = {"check": [], "reserve + settle": ["--reserve"]}
-
-
-def free_addresses(count):
-    with ExitStack() as stack:
-        held = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return [f"127.0.0.1:{listener.getsockname()[1]}" for listener in held]
-
-
-def wait_for(admins, probe):
-    deadline = time.monotonic() + 60
-    for admin in admins:
-        while True:
-            try:
-                urllib.request.urlopen(f"http://{admin}/{probe}", timeout=10).close()
-                break
-            except OSError:
-                if time.monotonic() > deadline:
-                    raise
-                time.sleep(0.05)
-
-
-def start(binary, nodes, stack):
-    """Starts servers that end with `stack`. Returns them, and their addresses for clients."""
-    directory = stack.enter_context(tempfile.TemporaryDirectory(dir="."))
-    addresses = free_addresses(3 * nodes)
-    clients, admins, peers = (addresses[first::3] for first in range(3))
-    servers, members = [], []
-    for node, (client, admin, peer) in enumerate(zip(clients, admins, peers), 1):
-        command = [binary, "serve", "--listen", client, "--admin", admin]
-        if nodes > 1:
-            command += ["--cluster", "bench", "--node-id", str(node), "--peer-listen", peer]
-            command += ["--data", f"{directory}/{node}", "--fsync", "always"]
-            members += ["--member", f"{node}={peer}"]
-        server = subprocess.Popen(command, stdout=subprocess.DEVNULL, env={"TOLLKEEPER_LOG": "error"})
-        stack.enter_context(server)
-        stack.callback(server.kill)
-        servers.append(server)
-    wait_for(admins, "livez")
-    if members:
-        subprocess.check_output([binary, "cluster", "init", "--admin", admins[0], *members], env={})
-    wait_for(admins, "readyz")
-    return servers, clients
 
 
 def cpu_seconds(servers):
@@ -90,8 +45,12 @@ def main():
     print("| nodes | connections × in flight | request | a second | p50 µs | p99 µs | µs of CPU |")
     print("| --- " * 7 + "|")
     for nodes in (1, 3):
-        with ExitStack() as stack:
-            servers, clients = start(options.binary, nodes, stack)
+        with planned(options.binary, "", nodes, parent=".") as cluster:
+            for node in cluster:
+                node.has_policy = False
+                node.flags += ["--fsync=always"] if nodes > 1 else []
+            start(cluster)
+            servers, clients = [node.process for node in cluster], [node.address("listen") for node in cluster]
             bench = [options.binary, "bench", "--json", "--keys=100000", f"--seconds={options.seconds}"]
             bench += ["--server", ",".join(clients)]
             # This warms up: it puts the keys into the table.

@@ -38,6 +38,7 @@ from servers import (
     require,
     resp,
     start,
+    until,
 )
 
 PROBE_PAUSE_SECONDS = 0.005
@@ -165,10 +166,7 @@ def change_policy(node: Node, in_cluster: bool) -> None:
         node.run("policy apply policy.toml")
         return
     node.process.send_signal(signal.SIGHUP)
-    deadline = time.monotonic() + PATIENCE_SECONDS
-    while json.loads(node.get("/v1/status"))["policy"]["reloads"] == 0:
-        require(time.monotonic() < deadline, "the policy was not reloaded")
-        time.sleep(0.02)
+    until("the policy is reloaded", lambda: json.loads(node.get("/v1/status"))["policy"]["reloads"])
 
 
 def commands(node: Node, in_cluster: bool) -> dict[str, Callable[[], object]]:

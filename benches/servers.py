@@ -9,20 +9,27 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
-LOOPBACK = "127.0.0.1"
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tests/support"))
+import harness
+
+LOOPBACK = harness.LOOPBACK
 PATIENCE_SECONDS = 120
+# Some benchmarks measure the duration of a wait.
 POLL_SECONDS = 0.02
-SHOWN_LOG_CHARACTERS_MAX = 1000
 
 
 def require(condition: bool, what: object) -> None:
     if not condition:
         sys.exit(f"{Path(sys.argv[0]).name}: {what}")
+
+
+def until(what: str, look: Callable[[], object]) -> None:
+    harness.until(what, look, seconds=PATIENCE_SECONDS, pause_max=POLL_SECONDS)
 
 
 def resp(command: str) -> bytes:
@@ -44,14 +51,11 @@ class Ports(dict[str, int]):
 
     def __init__(self) -> None:
         super().__init__()
-        self.sockets: list[socket.socket] = []
+        self.bound: list[harness.Port] = []
 
     def __missing__(self, name: str) -> int:
-        bound = socket.socket()
-        bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        bound.bind((LOOPBACK, 0))
-        self.sockets.append(bound)
-        return self.setdefault(name, bound.getsockname()[1])
+        self.bound.append(harness.Port())
+        return self.setdefault(name, self.bound[-1].number)
 
 
 class Node:
@@ -68,6 +72,8 @@ class Node:
         # The flags of `serve` that get a port.
         self.listeners = ["listen", "admin"]
         self.flags: list[str] = []
+        # Without the file, the server uses its built-in policy.
+        self.has_policy = True
         # The data directory is named after the node's number.
         self.has_data = in_cluster
         # A command that runs the server, such as valgrind.
@@ -78,6 +84,10 @@ class Node:
             self.listeners.append("peer-listen")
             self.flags += ["--cluster=bench", f"--node-id={number}"]
 
+    @property
+    def log(self) -> Path:
+        return self.directory / f"log-{self.number}"
+
     def address(self, listener: str) -> str:
         return f"{self.host}:{self.ports[listener]}"
 
@@ -85,15 +95,15 @@ class Node:
         return f"{self.number}={self.address('peer-listen')}"
 
     def start(self) -> None:
-        command = [*self.wrapper, self.binary, "serve", "--policy=policy.toml", *self.flags]
+        command = [*self.wrapper, self.binary, "serve", *self.flags]
         command += [f"--{listener}={self.address(listener)}" for listener in self.listeners]
+        if self.has_policy:
+            command.append("--policy=policy.toml")
         if self.has_data:
             command.append(f"--data={self.number}")
 
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("TOLLKEEPER_")}
-        environment |= self.variables
-        with (self.directory / f"log-{self.number}").open("a") as log:
-            self.process = subprocess.Popen(command, cwd=self.directory, env=environment, stdout=log, stderr=log)
+        environment = harness.clean_environment() | self.variables
+        self.process = harness.spawn(command, self.log, cwd=self.directory, env=environment)
 
     def stop(self) -> None:
         self.process.terminate()
@@ -101,8 +111,7 @@ class Node:
 
     def kill(self) -> None:
         if hasattr(self, "process"):
-            self.process.kill()
-            self.process.wait()
+            harness.kill(self.process)
 
     def restart(self) -> float:
         """Returns the seconds from the new start until the node is ready."""
@@ -113,18 +122,12 @@ class Node:
         return time.monotonic() - began
 
     def wait_for(self, path: str) -> None:
-        deadline = time.monotonic() + PATIENCE_SECONDS
-        while True:
-            try:
-                self.get(path)
-                return
-            except (OSError, http.client.HTTPException) as error:
-                if self.process.poll() is not None or time.monotonic() > deadline:
-                    sys.exit(f"node {self.number}: {error}\n{self.log_tail()}")
-                time.sleep(POLL_SECONDS)
+        errors = OSError, http.client.HTTPException
+        timing = {"seconds": PATIENCE_SECONDS, "pause_max": POLL_SECONDS}
+        harness.until_ready(self.process, self.log, lambda: self.get(path) is not None, errors, **timing)
 
     def log_tail(self) -> str:
-        return (self.directory / f"log-{self.number}").read_text()[-SHOWN_LOG_CHARACTERS_MAX:]
+        return harness.log_tail(self.log)
 
     def run(self, command: str, *more: str) -> bytes:
         environment = {"TOLLKEEPER_ADMIN": self.address("admin"), "TOLLKEEPER_SERVER": self.address("listen")}

@@ -19,7 +19,6 @@ import re
 import shutil
 import socket
 import statistics
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -27,7 +26,9 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tests/support"))
 import servers
+from harness import is_listening, start_server
 from servers import LOOPBACK, require
 
 CONNECTIONS = (32, 1)
@@ -71,15 +72,8 @@ class Sample(NamedTuple):
 
 def spawn(stack: ExitStack, command: Sequence[str], directory: Path, is_ready: Callable[[], bool]) -> int:
     """Starts a process, and returns its id once the process is ready."""
-    child = stack.enter_context(subprocess.Popen(command, cwd=directory, stdout=subprocess.DEVNULL))
-    stack.callback(child.kill)
-    deadline = time.monotonic() + servers.PATIENCE_SECONDS
-    while child.poll() is None and time.monotonic() < deadline:
-        with suppress(OSError):
-            if is_ready():
-                return child.pid
-        time.sleep(servers.POLL_SECONDS)
-    sys.exit(f"{command[0]} did not start")
+    log = directory / f"{command[0]}.log"
+    return start_server(stack, command, log, is_ready, seconds=servers.PATIENCE_SECONDS, cwd=directory).pid
 
 
 def start_redis(stack: ExitStack, directory: Path, port: int, primary: int) -> int:
@@ -105,10 +99,6 @@ def filter_settings(limiter: str) -> list[str]:
 
 
 def start_gateway(stack: ExitStack, jar: Path, nodes: Sequence[servers.Node], ports: servers.Ports) -> int:
-    def is_ready() -> bool:
-        with socket.create_connection((LOOPBACK, ports["gateway"])):
-            return True
-
     command = ["java", *JVM_OPTIONS, "-jar", str(jar), f"--server.port={ports['gateway']}"]
     command += [f"--spring.data.redis.host={LOOPBACK}", f"--spring.data.redis.port={ports['primary']}"]
     command += ["--tollkeeper.servers=" + ",".join(node.address("listen") for node in nodes), "--tollkeeper.timeout=30s"]
@@ -117,7 +107,7 @@ def start_gateway(stack: ExitStack, jar: Path, nodes: Sequence[servers.Node], po
         settings = [f"id={limiter}", f"uri=http://{LOOPBACK}:{ports['upstream']}", f"predicates[0]=Path=/{limiter}"]
         settings += [f"filters[0].{setting}" for setting in filter_settings(limiter)]
         command += [f"--spring.cloud.gateway.server.webflux.routes[{index}].{setting}" for setting in settings]
-    return spawn(stack, command, nodes[0].directory, is_ready)
+    return spawn(stack, command, nodes[0].directory, lambda: is_listening(ports["gateway"]))
 
 
 def cpu_seconds(pids: Sequence[int]) -> float:

@@ -12,24 +12,22 @@ import asyncio
 import json
 import os
 import random
-import socket
-import subprocess
 import sys
 import tempfile
-import time
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-sys.path.append(str(HERE.parent / "python"))
+sys.path += [str(HERE.parent / "python"), str(HERE.parents[1] / "tests/support")]
 os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"
 
 import aiohttp
 import litellm
 import tollkeeper
 from aiohttp import web
+from harness import free_port, is_listening, start_server, until
 from litellm.proxy._types import UserAPIKeyAuth, hash_token
 from litellm.proxy.hooks.proxy_track_cost_callback import ProxyDBLogger
 
@@ -153,16 +151,10 @@ class Bench:
         return f"http://127.0.0.1:{port}"
 
     async def spawn(self, port, command, **variables):
-        path = self.folder / f"{port}.log"
-        with path.open("w") as log:
-            process = subprocess.Popen(
-                list(map(str, command)), cwd=self.folder, env=os.environ | variables, stdout=log, stderr=log
-            )
-        self.stack.enter_context(process)
-        self.stack.callback(process.kill)
-        await until(lambda: is_listening(port) or process.poll() is not None)
-        assert process.poll() is None, path.read_text()
-        return process
+        log, options = self.folder / f"{port}.log", {"cwd": self.folder, "env": os.environ | variables}
+        return await asyncio.to_thread(
+            start_server, self.stack, command, log, lambda: is_listening(port), seconds=PATIENCE, **options
+        )
 
     def post(self, key, body, path="chat/completions", proxy=0):
         url = f"{self.proxies[key.split('-')[1]][proxy % 2]}/v1/{path}"
@@ -189,7 +181,9 @@ class Bench:
         for _ in range(WAVES_MAX):
             model.arrived, model.gate = 0, asyncio.Event()
             calls = [asyncio.create_task(self.call(key, case, index)) for index in range(PARALLEL)]
-            await until(lambda: model.arrived + sum(call.done() for call in calls) >= PARALLEL)
+            await asyncio.to_thread(
+                until, "a whole wave", lambda: model.arrived + sum(call.done() for call in calls) >= PARALLEL, seconds=PATIENCE
+            )
             model.gate.set()
             if "passed" not in await asyncio.gather(*calls):
                 break
@@ -260,23 +254,6 @@ def config(limiter, model, redis):
         "general_settings": general,
         "litellm_settings": settings,
     }
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
-
-
-def is_listening(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
-
-
-async def until(holds):
-    began = time.monotonic()
-    while not holds():
-        assert time.monotonic() - began < PATIENCE, "this took too long"
-        await asyncio.sleep(0.05)
 
 
 async def main(program):

@@ -2,28 +2,21 @@
 
 import http.client
 import json
-import time
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/support"))
+import harness
 
 # Seconds after which what has not happened is taken to never happen.
 PATIENCE = 30
 # Milliseconds for a response that must outlast its scenario.
 FOREVER = 600_000
 
-
-def until(what, look, despite=(), patience=PATIENCE):
-    """Waits until `look` returns something true, and returns that."""
-    deadline, pause, error = time.monotonic() + patience, 0.002, None
-    while time.monotonic() < deadline:
-        try:
-            if found := look():
-                return found
-        except despite as caught:
-            error = caught
-        time.sleep(pause)
-        pause = min(pause * 1.5, 0.1)
-    raise AssertionError(f"waited {patience} s in vain until {what}") from error
+until = partial(harness.until, seconds=PATIENCE)
 
 
 def equal(found, expected, context=""):

@@ -7,14 +7,16 @@ import json
 import os
 import re
 import signal
-import socket
 import subprocess
+import sys
 import tempfile
 import time
 from dataclasses import dataclass
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/support"))
 from caller import PATIENCE, Caller, equal, until
+from harness import Port, clean_environment, spawn
 
 ROOT = Path(__file__).resolve().parents[2]
 POLICY = Path(__file__).with_name("policy.toml").read_text(encoding="utf-8")
@@ -34,7 +36,7 @@ WSGI = ("flask", "django")
 # These have a thread for each request, and learn that a caller has left only when they write.
 THREADED = (*WSGI, "spring-mvc")
 # Without its cache of bytecode, which is under $CLIENTS_WORK, a Python application takes seconds to start.
-NOT_INHERITED = ("TOLLKEEPER_", "APP_", "PYTHONDONTWRITEBYTECODE")
+NOT_INHERITED = ("APP_", "PYTHONDONTWRITEBYTECODE")
 CAPTURED = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
 ADMIN_TOKEN = "the-token-of-the-scenarios"
 LOG_LINES_SHOWN = 25
@@ -98,21 +100,7 @@ def kill(pid):
 
 
 def environment(more):
-    return {name: value for name, value in os.environ.items() if not name.startswith(NOT_INHERITED)} | more
-
-
-class Port:
-    """A free port. It stays bound, so that nobody else gets it, and refuses connections unless a server listens."""
-
-    def __init__(self, host="127.0.0.1"):
-        self.host = host
-        self.socket = socket.socket()
-        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        self.socket.bind((host, 0))
-        self.number = self.socket.getsockname()[1]
-
-    def __str__(self):
-        return f"{self.host}:{self.number}"
+    return clean_environment(*NOT_INHERITED) | more
 
 
 class Process:
@@ -122,9 +110,9 @@ class Process:
         stage.processes.append(self)
 
     def spawn(self, command, variables):
-        with open(self.directory / "out", "w") as out, open(self.directory / "log", "a") as log:
-            streams = {"stdin": subprocess.DEVNULL, "stdout": out, "stderr": log}
-            self.child = subprocess.Popen(command, env=environment(variables), cwd=self.directory, **streams)
+        with open(self.directory / "out", "w") as out:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": out}
+            self.child = spawn(command, self.directory / "log", env=environment(variables), cwd=self.directory, **streams)
 
     def printed(self, pattern):
         """Waits for a match in standard output. Returns None if the process ends first."""
@@ -132,7 +120,7 @@ class Process:
         def found():
             return re.search(pattern, (self.directory / "out").read_text(errors="replace"))
 
-        until(f"{self.name} prints {pattern!r} or ends", lambda: found() or self.child.poll() is not None, patience=START_SECONDS_MAX)
+        until(f"{self.name} prints {pattern!r} or ends", lambda: found() or self.child.poll() is not None, seconds=START_SECONDS_MAX)
         return found()
 
     def log(self):
@@ -168,7 +156,7 @@ class Server(Process):
         if "--max-connections" not in self.flags:
             small += ["--max-connections", 500]
         files = ["--policy", "policy.toml", "--admin-token-file", "token"]
-        self.spawn(map(str, [self.stage.binary, "serve", *ports, *small, *files, *self.flags]), self.variables)
+        self.spawn([self.stage.binary, "serve", *ports, *small, *files, *self.flags], self.variables)
 
     def start(self):
         self.launch()

@@ -2,30 +2,22 @@
 
 import http.client
 import os
-import random
 import socket
 import ssl
 import subprocess
-import time
+import sys
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import cache
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/support"))
+import harness
 from protocols import TrainingError, expect
 
 WAIT_SECONDS_MAX = 60
-HOST = "127.0.0.1"
+HOST = harness.LOOPBACK
 CLIENT_PORTS = ["listen", "resp", "http", "rls"]
-# These ports are outside the ephemeral range, so they stay free during a restart.
-PORTS = iter(random.sample(range(20_000, 32_000), 1000))
-
-
-def free_port() -> int:
-    for port in PORTS:
-        with suppress(OSError), socket.create_server((HOST, port)):
-            return port
-    raise TrainingError(f"there is no free port on {HOST}")
 
 
 @cache
@@ -37,13 +29,10 @@ def tls_context() -> ssl.SSLContext:
 
 
 def retry(attempt: Callable[[], object]) -> None:
-    deadline = time.monotonic() + WAIT_SECONDS_MAX
-    while time.monotonic() < deadline:
-        with suppress(OSError, TrainingError):
-            attempt()
-            return
-        time.sleep(0.1)
-    attempt()
+    try:
+        harness.retry("a step of the training", attempt, (OSError, TrainingError), WAIT_SECONDS_MAX)
+    except harness.WaitError as error:
+        raise TrainingError(error) from error
 
 
 class Program:
@@ -53,8 +42,7 @@ class Program:
 
     def environment(self, name: str) -> dict[str, str]:
         """With `%m`, the processes of one name add their counts to one file."""
-        kept = {key: value for key, value in os.environ.items() if not key.startswith("TOLLKEEPER_")}
-        return kept | {"LLVM_PROFILE_FILE": f"{self.profiles or Path.cwd()}/{name}.%m.profraw"}
+        return harness.clean_environment() | {"LLVM_PROFILE_FILE": f"{self.profiles or Path.cwd()}/{name}.%m.profraw"}
 
     def expect_profile(self, name: str) -> None:
         """A process writes its profile only on a normal exit. An mtime of 0 marks the profiles of earlier processes."""
@@ -80,7 +68,7 @@ class Node:
     def __init__(self, program: Program, name: str) -> None:
         self.program = program
         self.name = name
-        self.ports = {port: free_port() for port in [*CLIENT_PORTS, "admin", "peer-listen"]}
+        self.ports = {port: harness.free_port() for port in [*CLIENT_PORTS, "admin", "peer-listen"]}
 
     def address(self, port: str, transport: str = "tcp") -> str:
         return f"unix:{Path.cwd()}/{self.name}.{port}" if transport == "unix" else f"{HOST}:{self.ports[port]}"
@@ -90,8 +78,7 @@ class Node:
         command += [f"--{port}={self.address(port)},{self.address(port, 'unix')}" for port in CLIENT_PORTS]
         # Threads update the profile counters without locks, so many workers would lose many increments.
         command += ["--workers=2", f"--http-trusted={HOST}", "--http-headers=team=X-Team", *flags.split()]
-        with open(f"{self.name}.log", "a") as log:
-            self.process = subprocess.Popen(command, env=self.program.environment(self.name), stdout=log, stderr=log)
+        self.process = harness.spawn(command, Path(f"{self.name}.log"), env=self.program.environment(self.name))
 
     def get(self, path: str) -> str:
         with closing(http.client.HTTPConnection(HOST, self.ports["admin"], timeout=WAIT_SECONDS_MAX)) as connection:

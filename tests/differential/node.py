@@ -6,8 +6,12 @@ import os
 import re
 import socket
 import subprocess
+import sys
 import time
 from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/support"))
+import harness
 
 START_SECONDS_MAX = 60
 STOP_SECONDS_MAX = 60
@@ -118,10 +122,10 @@ class Node:
         command += ["--http-trusted", "127.0.0.0/8", "--http-headers", "X-Toll-*"]
         command += [f"--{name}={host()}:{port}" for name, port in PORTS.items() if is_cluster or name != "peer-listen"]
         command += ["--cluster", "test", "--node-id", "1"] if is_cluster else []
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("TOLLKEEPER_")}
+        environment = harness.clean_environment()
         environment.update(LD_PRELOAD=str(clock_library), TEST_CLOCK=str(self.directory / "clock"))
-        with open(self.directory / "log", "wb") as log:
-            self.process = subprocess.Popen(command, cwd=directory, env=environment, stdout=log, stderr=log)
+        (self.directory / "log").unlink(missing_ok=True)
+        self.process = harness.spawn(command, self.directory / "log", cwd=directory, env=environment)
         self.admin = AdminClient()
         try:
             self.wait_until_ready(is_cluster and is_new)
@@ -133,15 +137,17 @@ class Node:
         return (self.directory / "log").read_text(errors="replace")
 
     def wait_for(self, probe):
-        deadline = time.monotonic() + START_SECONDS_MAX
-        while self.process.poll() is None and time.monotonic() < deadline:
+        def is_ready():
             try:
-                if self.admin.request("GET", probe)["status"] == 200:
-                    return
+                return self.admin.request("GET", probe)["status"] == 200
             except (OSError, http.client.HTTPException):
                 self.admin.close()
-            time.sleep(0.01)
-        raise NodeError(f"{probe} did not succeed:\n{self.log()}")
+                return False
+
+        try:
+            harness.until_ready(self.process, self.directory / "log", is_ready, seconds=START_SECONDS_MAX, pause_max=0.01)
+        except harness.WaitError as error:
+            raise NodeError(f"{probe} did not succeed: {error}") from None
 
     def wait_until_ready(self, needs_init):
         if needs_init:
@@ -191,5 +197,4 @@ class Node:
             raise NodeError(f"the server did not stop:\n{self.log()}") from None
 
     def kill(self):
-        self.process.kill()
-        self.process.wait()
+        harness.kill(self.process)

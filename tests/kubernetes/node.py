@@ -17,7 +17,11 @@ import tempfile
 import threading
 import time
 import urllib.request
+from functools import partial
 from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/support"))
+import harness
 
 # An image has no ld.so.cache, so its libraries must be in the system's directory.
 LDD = "LD_LIBRARY_PATH=/lib/$(uname -m)-linux-gnu ldd"
@@ -30,23 +34,13 @@ API = "https://127.0.0.1:6443"
 UNVERIFIED = ssl.create_default_context()
 UNVERIFIED.check_hostname, UNVERIFIED.verify_mode = False, ssl.CERT_NONE
 
+until = partial(harness.until, despite=(AssertionError, OSError), seconds=180, pause_max=0.3)
+
 
 def sh(command, stdin=None, fails=False):
     done = subprocess.run(["bash", "-eo", "pipefail", "-c", command], input=stdin, capture_output=True, text=True, timeout=600, check=False)
     assert (done.returncode != 0) == fails, f"{command}\n{done.stdout}{done.stderr}"
     return done.stdout + done.stderr if fails else done.stdout
-
-
-def until(what, look, seconds=180):
-    deadline, error = time.monotonic() + seconds, None
-    while time.monotonic() < deadline:
-        try:
-            if found := look():
-                return found
-        except (AssertionError, OSError) as raised:
-            error = raised
-        time.sleep(0.3)
-    raise AssertionError(f"this never happened: {what}; {error}")
 
 
 def items(kind):
@@ -102,8 +96,7 @@ def enter():
 
 
 def start(command):
-    with open(f"{command.split()[0]}.log", "w") as log:
-        subprocess.Popen(command.split(), stdout=log, stderr=log)
+    harness.spawn(command.split(), Path(f"{command.split()[0]}.log"))
 
 
 def use_ip_version(version):

@@ -8,6 +8,7 @@ Each server has one thread for requests and saves nothing. It runs on one core, 
 connections call 10,000 random keys, with 1 and with 16 calls in flight. $CALLS is the number of calls for each
 measurement.
 """
+import time
 from statistics import median
 
 from calls import call

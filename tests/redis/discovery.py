@@ -31,7 +31,16 @@ from itertools import pairwise, product
 from multiprocessing.pool import ThreadPool
 
 from compiled import compiled_callers
-from servers import TEMP, Redis, Tollkeeper, cluster, free_port, is_open, spawn, until
+from servers import (
+    TEMP,
+    Redis,
+    Tollkeeper,
+    cluster,
+    free_port,
+    is_listening,
+    spawn,
+    until,
+)
 
 # Nothing refills during a failover, and the busy key's limit is never reached.
 WINDOW_SECONDS, BUSY_LIMIT = 1_000_000, 2000
@@ -209,7 +218,7 @@ def metric(node: Tollkeeper, text: str) -> float:
 
 
 def running(nodes: list[Tollkeeper]) -> list[Tollkeeper]:
-    return [node for node in nodes if is_open(node.port)]
+    return [node for node in nodes if is_listening(node.port)]
 
 
 def leader_of(nodes: list[Tollkeeper]) -> Tollkeeper:

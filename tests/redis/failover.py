@@ -9,6 +9,7 @@ A second round simulates replicas that lag: the other servers are paused for the
 kill, and Redis' master drops its replica's connection. Sentinel waits 1 s for a master; its default is 30 s.
 """
 import threading
+import time
 
 import httpx
 import redis

@@ -3,6 +3,7 @@
 Statuses, bodies and headers must be equal. Times may differ by as long as the test has run.
 """
 import json
+import time
 
 import flask
 import flask_limiter

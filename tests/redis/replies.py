@@ -5,6 +5,8 @@ Both read a clock that only this test moves. Tollkeeper's callers have clocks th
 hour, which must change nothing. In turns with them comes the same script with one more byte, which
 runs as Lua. $CALLS is the number of calls of each script.
 """
+import random
+
 from calls import call
 from servers import *
 from twins import clock, compare, finish, reference

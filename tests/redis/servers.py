@@ -2,16 +2,18 @@
 import atexit
 import hashlib
 import os
-import random
 import shutil
 import signal
 import socket
 import subprocess
 import sys
 import tempfile
-import time
+from functools import partial
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/support"))
+import harness
+from harness import free_port, is_listening
 from hashes import NPM, TABLE, scripts_in
 
 BINARY = Path(sys.argv[1]).resolve()
@@ -21,33 +23,13 @@ TRAEFIK = HOME / "py/bin/traefik"
 TEMP = Path(tempfile.mkdtemp())
 atexit.register(shutil.rmtree, TEMP, ignore_errors=True)
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-# Below the ports that the system gives to outgoing connections.
-PORTS = iter(random.sample(range(10000, 20000), 1000))
 
-
-def is_open(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
-
-
-def free_port():
-    return next(port for port in PORTS if not is_open(port))
-
-
-def until(what, attempt):
-    for _ in range(1200):
-        try:
-            if found := attempt():
-                return found
-        except (OSError, subprocess.CalledProcessError):
-            pass
-        time.sleep(0.05)
-    sys.exit(f"gave up waiting for {what}")
+until = partial(harness.until, despite=(OSError, subprocess.CalledProcessError), seconds=120, pause_max=0.05)
 
 
 def spawn(*command, **options):
     process = subprocess.Popen(map(str, command), **{"stdout": subprocess.DEVNULL, "cwd": TEMP, **options})
-    atexit.register(lambda: (process.kill(), process.wait()))
+    atexit.register(harness.kill, process)
     return process
 
 

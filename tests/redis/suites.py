@@ -17,7 +17,7 @@ SUITES = [
 ]
 
 for folder, port, command in SUITES:
-    if not (HOME / folder).exists() or is_open(port):
+    if not (HOME / folder).exists() or is_listening(port):
         print(f"SKIPPED {folder}: it is not installed, or port {port} is in use")
         continue
     for kind in Redis, Tollkeeper:

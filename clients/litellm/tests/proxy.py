@@ -2,24 +2,21 @@
 
 import json
 import os
-import random
 import shutil
-import socket
-import subprocess
 import sys
 import tempfile
 import threading
-import time
 from collections import Counter
-from contextlib import suppress
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[3] / "tests/support"))
+import harness
 import httpx
+from harness import free_port
 from provider import PRICES, Provider
 
 CLIENTS = Path(__file__).resolve().parents[2]
 PATIENCE = 300
-PORTS = iter(random.sample(range(10_000, 30_000), 100))
 # LiteLLM would download these.
 FILES = ("MODEL_COST_MAP", "ANTHROPIC_BETA_HEADERS", "BLOG_POSTS", "POLICY_TEMPLATES", "AUTOROUTER_PRESETS")
 OFFLINE = {f"LITELLM_LOCAL_{name}": "True" for name in FILES} | {"HF_HUB_OFFLINE": "1", "NO_PROXY": "127.0.0.1"}
@@ -157,24 +154,13 @@ class Proxy:
         self.http = self.start(command, f"127.0.0.1:{port}", "/health/liveliness", variables)
 
     def start(self, command, address, ready, variables):
-        path = self.folder / f"{Path(command[0]).name}.log"
-        with path.open("w") as log:
-            process = subprocess.Popen(command, cwd=self.folder, env=os.environ | variables, stdout=log, stderr=log)
-        self.last_process = self.stack.enter_context(process)
-        self.stack.callback(process.kill)
         limits = httpx.Limits(max_connections=None)
         client = httpx.Client(base_url=f"http://{address}", timeout=PATIENCE, trust_env=False, limits=limits)
         client.headers["Connection"] = "close"
-
-        def is_ready():
-            assert process.poll() is None, path.read_text()
-            try:
-                return client.get(ready).is_success
-            except httpx.TransportError:
-                return False
-
         self.stack.enter_context(client)
-        until(is_ready)
+        log = self.folder / f"{Path(command[0]).name}.log"
+        options = {"despite": httpx.TransportError, "seconds": PATIENCE, "cwd": self.folder, "env": os.environ | variables}
+        self.last_process = harness.start_server(self.stack, command, log, lambda: client.get(ready).is_success, **options)
         return client
 
     def apply(self, policy):
@@ -191,16 +177,5 @@ class Proxy:
         return +sums
 
 
-def free_port():
-    """A port below those that the system hands out, so that nothing takes it while a program starts."""
-    for port in PORTS:
-        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            return port
-    raise AssertionError("no port is free")
-
-
 def until(holds):
-    deadline = time.monotonic() + PATIENCE
-    while not holds():
-        assert time.monotonic() < deadline, "this took too long"
-        time.sleep(0.02)
+    harness.until("the test's condition holds", holds, seconds=PATIENCE, pause_max=0.02)
