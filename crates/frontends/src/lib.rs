@@ -39,9 +39,8 @@
 //!    [`render`](tollkeeper_service::RequestBatch::render) gives the status, headers and body that
 //!    the policy defines.
 //!
-//! For speed, `binary` bypasses `RequestBatch`, and uses [`Decider`](tollkeeper_service::Decider),
-//! [`Requests`](tollkeeper_service::Requests) and
-//! [`RequestPipeline`](tollkeeper_service::RequestPipeline) directly.
+//! A `binary` connection has several batches in the log at once, so it polls them in
+//! [`PendingReads`](tollkeeper_service::PendingReads) instead.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 // Fuzz builds compile the unit tests' helpers, but use only some of them.

@@ -42,6 +42,7 @@
 //! | usage totals | 1,024 page mutexes | charges on limits with `keep`. While a snapshot shares a page, a write copies one customer |
 //! | local fallback counters | mutex | requests decided locally |
 //! | parking slots | mutex | checks on limits with `delay`, if the node may park responses |
+//! | permit queue | mutex, taken before that of the parking slots | checks that wait for a permit, or arrive while others wait |
 //! | proposals | mutex | every batch that goes through the log |
 //! | metrics | single-writer atomic cells | nobody |
 //! | policy coverage, samples of the busiest keys | mutex; one per worker | no check: sampled checks only try-lock |
@@ -109,18 +110,20 @@ use operator::OperatorContext;
 pub use budget::connections::{ConnectionGuard, Connections};
 pub use check::InlineSpaces;
 pub use check::auth_throttle::{TokenValidity, client_key};
+pub use check::batch::Batch;
+pub use check::batch_driver::BatchDriver;
 pub use check::decide::Decider;
-pub use check::denial_shortcut::RecentDenials;
 pub use check::early_replies::UnconfirmedReplies;
 pub use check::error::CheckError;
 pub use check::idempotency::{BadChargeTime, REQUEST_ID_BYTES_MAX, RawIdempotencyKey};
-pub use check::permit_queue::{PermitQueue, PermitWaiter};
-pub use check::pipeline::RequestPipeline;
+pub use check::pending_reads::{MustWait, PendingReads, Reordering};
+pub use check::permit_queue::PermitQueue;
+pub use check::permit_waits::{PermitWaits, WaitBound};
 pub use check::redis_requests::StoreRequest;
 pub use check::relay::run_wake_relay;
 pub use check::request::{
-    Attempt, Intent, Item, ItemOutcome, ItemView, LogPosition, NextAttempt, PackedValues,
-    PartOutcome, RequestRate, Requests, ServiceView, Ticket, WaitStage,
+    Attempt, Intent, Item, ItemOutcome, ItemView, LogPosition, PackedValues, PartOutcome,
+    RequestRate, Requests, ServiceView, Ticket,
 };
 pub use check::request_batch::{RequestBatch, SharedDecider};
 pub use cluster::{

@@ -3,9 +3,10 @@
 //!
 //! Each node has one connection, which checks and resets a small counter of its own. Nothing here
 //! makes the service submit a request twice. So despite failovers and shortcut denials, each response
-//! must equal that of a model that decides the requests one by one, in the order sent.
+//! must equal that of a model that decides the requests one by one, in the order sent. Only the reads
+//! that allow it may get their responses before earlier reads.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::ops::Range;
 use std::pin::pin;
@@ -21,7 +22,8 @@ use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::test_effort::tiered;
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_platform::metrics::cells::Protocol;
-use tollkeeper_service::{Decider, Intent, ItemOutcome, RecentDenials, RequestPipeline, Requests};
+use tollkeeper_service::observe::tail::Caller;
+use tollkeeper_service::{BatchDriver, Decider, Intent, ItemOutcome, PendingReads, Reordering};
 
 use super::clients::policy_change;
 use super::limits::{FIRST_POLICY, Limit};
@@ -37,7 +39,7 @@ const READS_MAX: usize = 32;
 /// Long enough for the nodes to measure a new round trip, which must be steady for five seconds.
 const SETTLE_TICKS: u64 = 7000;
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Request {
     /// A check of the small counter.
     Attack,
@@ -45,28 +47,50 @@ enum Request {
     Legitimate,
     /// Sets the small counter to 0.
     Reset,
+    /// Reads the counter that is never exhausted.
+    Peek,
 }
 
 struct Read {
-    pipeline: RequestPipeline,
-    requests: Requests,
+    batch: BatchDriver,
     sent: Vec<Request>,
+    reordering: Reordering,
+    /// The position among the connection's reads.
+    number: u64,
     generation: u64,
+    /// Whether earlier reads had no responses when this read arrived.
+    is_behind_others: bool,
+}
+
+impl AsRef<BatchDriver> for Read {
+    fn as_ref(&self) -> &BatchDriver {
+        &self.batch
+    }
+}
+
+impl AsMut<BatchDriver> for Read {
+    fn as_mut(&mut self) -> &mut BatchDriver {
+        &mut self.batch
+    }
 }
 
 #[derive(Debug, Default)]
 struct Coverage {
     /// Responses that were compared with the model.
     judged: u64,
-    /// Denials without the log that directly followed a request in the log.
+    /// Denials without the log that followed a read in the log.
     overtaking_denials: u64,
     reads_in_flight_max: usize,
 }
 
 struct Connection {
     node: usize,
-    reads: VecDeque<Read>,
-    recent_denials: RecentDenials,
+    decider: Decider,
+    pending: PendingReads<Read>,
+    /// The reads that have responses, until all earlier reads have theirs.
+    finished: BTreeMap<u64, Read>,
+    sent_reads: u64,
+    judged_reads: u64,
     /// After an error the counters are in doubt, so the connection continues with new ones.
     generation: u64,
     small_used: u64,
@@ -74,10 +98,18 @@ struct Connection {
 }
 
 impl Connection {
-    fn new(node: usize) -> Self {
-        let reads = VecDeque::new();
-        let recent_denials = RecentDenials::default();
-        Self { node, reads, recent_denials, generation: 0, small_used: 0, large_used: 0 }
+    fn new(node: usize, up: &RunningNode, generation: u64) -> Self {
+        Self {
+            node,
+            decider: Decider::new(Protocol::Binary, Arc::clone(up.host.service())),
+            pending: PendingReads::default(),
+            finished: BTreeMap::new(),
+            sent_reads: 0,
+            judged_reads: 0,
+            generation,
+            small_used: 0,
+            large_used: 0,
+        }
     }
 
     fn next_generation(&mut self) {
@@ -94,55 +126,70 @@ impl Connection {
         Charge::new(key, quota, 1, LimitId::INLINE)
     }
 
-    fn send(&mut self, up: &RunningNode, sent: Vec<Request>) {
-        let mut requests = Requests::default();
-        let small = self.charge(up, SMALL_QUOTA);
+    fn send(&mut self, up: &RunningNode, sent: Vec<Request>, reordering: Reordering) {
+        let (service, mut batch) = (up.host.service(), BatchDriver::default());
+        batch.begin(service.loaded_arc());
+        let (small, large) = (self.charge(up, SMALL_QUOTA), self.charge(up, 10_000));
         for request in &sent {
             match request {
-                Request::Attack => requests.inline(&[small], Intent::Charge),
-                Request::Legitimate => requests.inline(&[self.charge(up, 10_000)], Intent::Charge),
-                Request::Reset => requests.amend_inline(small, Amend::Set(0), None),
+                Request::Attack => batch.inline(&[small], Intent::Charge),
+                Request::Legitimate => batch.inline(&[large], Intent::Charge),
+                Request::Reset => batch.amend_inline(small, Amend::Set(0), None),
+                Request::Peek => batch.inline(&[large], Intent::Peek),
             };
         }
 
         up.install_clock();
-        let service = up.host.service();
-        let mut pipeline = RequestPipeline::new(service, service.now().time);
-        let earlier = self.reads.iter().map(|read| &read.pipeline);
-        up.in_runtime(|_| {
+        let must_wait = up.in_runtime(|_| {
             let clock = &mut service.clock().decision_clock();
-            pipeline.submit(service, &mut requests, earlier, self.recent_denials, clock)
+            self.pending.submit(&mut batch, reordering, &mut self.decider, clock)
         });
-        self.reads.push_back(Read { pipeline, requests, sent, generation: self.generation });
+        let (number, generation) = (self.sent_reads, self.generation);
+        let is_behind_others = !self.pending.is_empty();
+        let read = Read { batch, sent, reordering, number, generation, is_behind_others };
+        self.sent_reads += 1;
+        match must_wait {
+            Some(must_wait) => self.pending.push(read, must_wait),
+            None => self.finish(up, read),
+        }
     }
 
-    /// Compares the responses of the oldest reads with the model, as far as they are decided.
-    fn receive(&mut self, up: &RunningNode, decider: &mut Decider, coverage: &mut Coverage) {
-        coverage.reads_in_flight_max = coverage.reads_in_flight_max.max(self.reads.len());
-        let mut is_behind_log = false;
-        while let Some(Read { pipeline, requests, .. }) = self.reads.front_mut() {
-            if up.poll(pin!(poll_fn(|context| pipeline.poll_log(requests, context)))).is_pending() {
-                return;
-            }
+    fn finish(&mut self, up: &RunningNode, mut read: Read) {
+        let service = up.host.service();
+        up.in_runtime(|_| {
+            let (table, clock) = (service.state().table(), &mut service.clock().decision_clock());
+            let caller = || Caller::internal(Protocol::Binary);
+            read.batch.finish(&mut self.decider, &table.pin(), clock, caller);
+        });
+        self.pending.record_finished(&read.batch, &self.decider);
 
-            let Read { pipeline, mut requests, sent, generation } = self.reads.pop_front().unwrap();
-            let clock = &mut up.host.service().clock().decision_clock();
-            up.in_runtime(|_| {
-                pipeline.finish(decider, clock, sent.len(), |decider, view, clock| {
-                    decider.decide(&mut requests, 0..sent.len(), view, clock);
-                });
-            });
-            self.recent_denials.record(&requests);
+        let Read { number, reordering, ref sent, .. } = read;
+        let may_overtake = reordering == Reordering::Responses && !sent.contains(&Request::Peek);
+        let is_oldest = (self.judged_reads..number).all(|other| self.finished.contains_key(&other));
+        assert!(
+            may_overtake || is_oldest,
+            "{sent:?} is out of order or charged twice: {reordering:?}"
+        );
+        self.finished.insert(number, read);
+    }
 
-            for (index, request) in sent.iter().enumerate() {
-                if generation == self.generation {
-                    let item = requests.item(index);
-                    let is_judged = self.judge(*request, item.outcome());
-                    let is_logged = item.log_position().is_some();
-                    coverage.judged += u64::from(is_judged);
-                    coverage.overtaking_denials +=
-                        u64::from(is_judged && is_behind_log && !is_logged);
-                    is_behind_log |= is_logged;
+    /// Finishes the decided reads, and compares the responses of the oldest ones with the model.
+    fn receive(&mut self, up: &RunningNode, coverage: &mut Coverage) {
+        coverage.reads_in_flight_max = coverage.reads_in_flight_max.max(self.pending.len());
+        while let Poll::Ready(Some(read)) = {
+            let Self { pending, decider, .. } = self;
+            up.poll(pin!(poll_fn(|context| Poll::Ready(pending.poll_decided(decider, context)))))
+        } {
+            self.finish(up, read);
+        }
+
+        while let Some(read) = self.finished.remove(&self.judged_reads) {
+            self.judged_reads += 1;
+            for (item, request) in read.batch.items().zip(&read.sent) {
+                if read.generation == self.generation && self.judge(*request, item.outcome()) {
+                    let is_shortcut = *request == Request::Attack && item.log_position().is_none();
+                    coverage.judged += 1;
+                    coverage.overtaking_denials += u64::from(is_shortcut && read.is_behind_others);
                 }
             }
         }
@@ -165,6 +212,8 @@ impl Connection {
         };
 
         let expected = match request {
+            // A peek may also see later requests.
+            Request::Peek => (Verdict::Allow, used.max(self.large_used)),
             Request::Attack if self.small_used == SMALL_QUOTA => (Verdict::Deny, SMALL_QUOTA),
             Request::Attack => {
                 self.small_used += 1;
@@ -185,9 +234,19 @@ fn random_read(random: &mut Random) -> Vec<Request> {
     let request = |_| match random.below(100) {
         0 => Request::Reset,
         1..25 => Request::Legitimate,
+        25..28 => Request::Peek,
         _ => Request::Attack,
     };
     (0..count).map(request).collect()
+}
+
+fn random_reordering(random: &mut Random) -> Reordering {
+    match random.below(100) {
+        0 => Reordering::Never,
+        1 => Reordering::SharesOnly,
+        2..10 => Reordering::Requests,
+        _ => Reordering::Responses,
+    }
 }
 
 /// Injects a random fault. Returns the node that has restarted, if any.
@@ -225,31 +284,29 @@ fn inject_fault(cluster: &mut TestCluster, random: &mut Random) -> Option<usize>
 fn run_seed(seed: u64) -> Coverage {
     let mut cluster = TestCluster::start_all(seed);
     let mut random = Random::new(seed);
-    let new_decider =
-        |up: &RunningNode| Decider::new(Protocol::Binary, Arc::clone(up.host.service()));
-    let mut deciders = [0, 1, 2].map(|node| new_decider(cluster.running_node(node)));
-    let mut connections = [0, 1, 2].map(Connection::new);
+    let mut connections =
+        [0, 1, 2].map(|node| Connection::new(node, cluster.running_node(node), 0));
     let mut coverage = Coverage::default();
 
     for tick in 0..5000_u64 {
         if tick.is_multiple_of(500)
             && let Some(node) = inject_fault(&mut cluster, &mut random)
         {
-            deciders[node] = new_decider(cluster.running_node(node));
-            connections[node].reads.clear();
-            connections[node].next_generation();
+            let generation = connections[node].generation + 1;
+            connections[node] = Connection::new(node, cluster.running_node(node), generation);
         }
 
-        for (connection, decider) in connections.iter_mut().zip(&mut deciders) {
+        for connection in &mut connections {
             let up = cluster.running_node(connection.node);
             // A node opens its ports once it has applied an entry.
             if up.now().is_some()
-                && connection.reads.len() < READS_MAX
+                && connection.pending.len() < READS_MAX
+                && !connection.pending.is_blocked()
                 && random.chance_per_mille(200)
             {
-                connection.send(up, random_read(&mut random));
+                connection.send(up, random_read(&mut random), random_reordering(&mut random));
             }
-            connection.receive(up, decider, &mut coverage);
+            connection.receive(up, &mut coverage);
         }
         cluster.run(1);
     }

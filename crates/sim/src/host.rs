@@ -31,7 +31,7 @@ use super::invariants::shares::{AdmissionPosition, check_write_offs};
 use super::limits::{self, IDENTITY};
 use super::share_limits::{self, FLOODED_KEYS_MAX, ShareLimit};
 use super::totals_clients;
-use super::wait_frontends::Settings;
+use super::wait_calls::Settings;
 
 /// The table's capacity. It is so small that the leader must check for space on every request.
 const KEYS_MAX: u64 = 2000;

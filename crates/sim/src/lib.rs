@@ -89,7 +89,7 @@ mod timeouts;
 mod totals_clients;
 mod tuning;
 mod versions;
+mod wait_calls;
 mod wait_clients;
-mod wait_frontends;
 mod world;
 mod writers;

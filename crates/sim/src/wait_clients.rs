@@ -1,7 +1,7 @@
 //! The clients of the `Waits` scenario, whose checks wait for permits of one concurrency limit.
 //!
 //! Callers arrive at random nodes in bursts that exceed the limit, and some leave before they have a
-//! decision. `wait_frontends` has the node's side of each kind of caller. The invariants are listed in
+//! decision. `wait_calls` has the calls of each kind of caller. The invariants are listed in
 //! `invariants/waits.rs`.
 
 use std::fmt;
@@ -15,13 +15,13 @@ use tollkeeper_engine::key::Key;
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_service::{Attempt, CheckError, PermitWaiter, RequestBatch, Ticket};
+use tollkeeper_service::{Attempt, CheckError, PermitWaits, RequestBatch, Ticket};
 
 use super::clients::ReplyReceiver;
 use super::clock::TICK_NANOS;
 use super::invariants::waits::{Ending, Situation};
 use super::random::Random;
-use super::wait_frontends::{
+use super::wait_calls::{
     self, ATTEMPT_TICKS, Check, Decided, Frontend, PERMITS_MAX, Reply, Settings,
 };
 use super::world::World;
@@ -218,10 +218,10 @@ impl WaitClients {
                 self.send_check(world, &mut caller, node, None);
             }
             Frontend::Http => {
-                caller.send(world, wait_frontends::http(Arc::clone(&up.http_decider), check));
+                caller.send(world, wait_calls::http(Arc::clone(&up.http_decider), check));
             }
             Frontend::Envoy => {
-                caller.send(world, wait_frontends::envoy(Arc::clone(&up.decider), check));
+                caller.send(world, wait_calls::envoy(Arc::clone(&up.decider), check));
             }
         }
         self.callers.push(caller);
@@ -282,19 +282,18 @@ impl WaitClients {
         is_lost: bool,
     ) -> bool {
         match reply {
-            Some(Reply::Provisional(waiter)) => {
-                caller.binary.ticket =
-                    Some(waiter.as_ref().map_or(Ticket::REFUSED, PermitWaiter::ticket));
+            Some(Reply::Provisional(ticket, waits)) => {
+                caller.binary.ticket = Some(ticket);
                 caller.record_event(world, 1, format_args!("is queued"));
                 caller.begin_waiting(world);
-                caller.send_wait(world, waiter);
+                caller.send_wait(world, waits);
             }
-            Some(Reply::Wait { is_ready: false, waiter }) => caller.send_wait(world, waiter),
-            Some(Reply::Wait { is_ready: true, waiter }) => {
+            Some(Reply::Wait { is_ready: false, waits }) => caller.send_wait(world, waits),
+            Some(Reply::Wait { is_ready: true, waits }) => {
                 self.begin_attempt(world, caller);
                 let other = self.pick_node(world).filter(|_| self.random.chance_per_mille(150));
                 let node = other.unwrap_or(caller.node);
-                self.send_check(world, caller, node, waiter.filter(|_| node == caller.node));
+                self.send_check(world, caller, node, (node == caller.node).then_some(waits));
             }
             Some(Reply::Failed { error, .. }) => {
                 caller.record_event(world, 2, format_args!("gets {error:?}"));
@@ -349,7 +348,7 @@ impl WaitClients {
         world: &World,
         caller: &mut Caller,
         node: usize,
-        waiter: Option<PermitWaiter>,
+        waits: Option<PermitWaits>,
     ) {
         let BinaryState { sequence, ticket, gives_up_at, .. } = caller.binary;
         caller.binary.has_moved |= ticket.is_some() && node != caller.node;
@@ -359,7 +358,8 @@ impl WaitClients {
         let attempt = if is_last { Attempt::Last } else { Attempt::NotLast };
         let id = RequestId::Numbered { session: self.session.unwrap(), sequence };
         let decider = &world.enter(node).decider;
-        let work = wait_frontends::binary_check(decider, caller.check, id, attempt, ticket, waiter);
+        let waits = waits.unwrap_or_default();
+        let work = wait_calls::binary_check(decider, caller.check, id, attempt, ticket, waits);
         caller.record_event(world, 3, format_args!("is sent with sequence {sequence}"));
         caller.send(world, work);
     }
@@ -478,9 +478,9 @@ impl Caller {
         self.sent_at = world.tick;
     }
 
-    fn send_wait(&mut self, world: &World, waiter: Option<PermitWaiter>) {
+    fn send_wait(&mut self, world: &World, waits: PermitWaits) {
         self.binary.is_in_wait = true;
-        self.send(world, wait_frontends::binary_wait(waiter));
+        self.send(world, wait_calls::binary_wait(self.binary.ticket.unwrap(), waits));
     }
 
     /// Makes the node drop the request, as a frontend does when the connection closes.

@@ -5,13 +5,8 @@
 //! session did not consume or the socket did not accept. Unsent replies stop further reads, which
 //! gives backpressure.
 //!
-//! | Mode | The frames of one read go through |
-//! | --- | --- |
-//! | standalone | `Session::handle_bytes` |
-//! | cluster | `Session::parse_frames`, then `Session::write_replies` |
-//!
-//! In a cluster, only the Raft log changes counters, so a read that may change one waits between
-//! the two calls. [`PendingReads`] decides whether later reads wait too.
+//! In a cluster, a read may wait for the Raft log in the session's [`Backlog`](super::session::Backlog),
+//! which decides whether later reads wait too.
 //!
 //! On a standalone node, replies wait only if a frame set a counter, until the new value is on
 //! disk.
@@ -26,14 +21,12 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::AsyncWrite;
 use tokio::time::{Sleep, sleep};
-use tollkeeper_engine::state::State;
-use tollkeeper_engine::table::DecisionClock;
-use tollkeeper_engine::time::{Nanos, Now, Timestamp};
+use tollkeeper_engine::time::{Nanos, Timestamp};
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::tls::Stream;
 use tollkeeper_protocol::limits::WRITE_BUFFER_BYTES_MAX;
 use tollkeeper_protocol::status::Code;
-use tollkeeper_service::{PendingSave, RequestPipeline, UnservedCause};
+use tollkeeper_service::{PendingSave, UnservedCause};
 
 use crate::Client;
 use crate::buffer_memory::{BufferMemoryGuard, NO_MEMORY};
@@ -41,8 +34,7 @@ use crate::disconnect::report_if_disconnected;
 use crate::listener::Placement;
 
 use super::deadline::{Deadline, WaitState};
-use super::pending_reads::{PendingRead, PendingReads, ReadOrdering};
-use super::session::{ParseProgress, ReplyQueue, Workspace};
+use super::session::{ParseProgress, PendingRead};
 use super::session_guard::SessionGuard;
 use super::worker_state::WorkerState;
 
@@ -95,7 +87,6 @@ pub(super) struct Connection {
     unsent: Vec<u8>,
     /// How many bytes of `unsent` have been written.
     sent: usize,
-    pending_reads: PendingReads,
     /// A save to disk that must succeed before `unsent` is written.
     pending_save: Option<PendingSave>,
     /// Delays the reply to HELLO, to slow down token guessing.
@@ -141,7 +132,7 @@ impl Connection {
 
     /// Returns whether the client may have disconnected before receiving a decision.
     fn may_have_lost_decision(&self) -> bool {
-        self.pending_reads.awaits_decision()
+        self.session.backlog().awaits_decision()
             || self.has_just_replied && self.state.borrow().workspace.queue.has_checks()
     }
 
@@ -165,7 +156,6 @@ impl Connection {
             is_busy: false,
             unsent: Vec::new(),
             sent: 0,
-            pending_reads: PendingReads::default(),
             pending_save: None,
             auth_delay: None,
             should_close: false,
@@ -186,9 +176,9 @@ impl Connection {
     /// Accounts for the buffers that the connection holds while suspended. Fails only if a long
     /// partial frame or unsent replies exceed the budget.
     fn account_memory(&mut self) -> io::Result<()> {
-        let has_complete_frames = self.has_unread_frames || !self.pending_reads.is_empty();
+        let has_complete_frames = self.has_unread_frames || !self.session.backlog().is_empty();
         let complete_frame_bytes = if has_complete_frames { self.unread.capacity() } else { 0 };
-        self.request_memory.resize(complete_frame_bytes + self.pending_reads.memory_bytes());
+        self.request_memory.resize(complete_frame_bytes + self.session.backlog().memory_bytes());
 
         let partial_frame_bytes = if has_complete_frames { 0 } else { self.unread.len() };
         if self.buffer_memory.try_resize_if_long(partial_frame_bytes + self.unsent.capacity()) {
@@ -233,7 +223,7 @@ impl Connection {
                 continue;
             }
 
-            if !self.pending_reads.is_empty() {
+            if !self.session.backlog().is_empty() {
                 if self.poll_pending_reads(context)?.is_ready() {
                     continue;
                 }
@@ -263,7 +253,7 @@ impl Connection {
     #[inline(always)]
     fn needs_only_input(&self) -> bool {
         self.unsent.is_empty()
-            && self.pending_reads.is_empty()
+            && self.session.backlog().is_empty()
             && self.auth_delay.is_none()
             && self.pending_save.is_none()
             && !self.has_unread_frames
@@ -381,19 +371,19 @@ impl Connection {
         }
         workspace.arrived_at = Some(self.arrived_at);
 
-        if workspace.decider.service.is_in_cluster() {
-            self.submit_read(workspace, &mut clock, input, has_filled_buffer, out);
-            return Poll::Ready(self.send(out));
-        }
-
         let progress = self.session.handle_bytes(workspace, &mut clock, input, out);
         drop(clock);
-        let ended_at = state.clock.time();
-        let nanos = ended_at.since(began_at).get();
-        workspace.decider.cells.record_duration(nanos, progress.frames as u64);
-
         self.store_unread(&input[progress.consumed..]);
-        self.finish_read(&progress, has_filled_buffer, ended_at);
+        if !progress.is_pending {
+            let ended_at = state.clock.time();
+            let nanos = ended_at.since(began_at).get();
+            workspace.decider.cells.record_duration(nanos, progress.frames as u64);
+            self.finish_read(&progress, has_filled_buffer, ended_at);
+        } else if self.session.backlog().is_blocked() {
+            self.is_busy = false;
+        } else {
+            self.finish_read(&progress, has_filled_buffer, began_at);
+        }
 
         if let Some(save) = self.session.take_pending_save() {
             self.pending_save = Some(save);
@@ -403,7 +393,6 @@ impl Connection {
         Poll::Ready(self.send(out))
     }
 
-    #[inline(always)]
     fn send_goaway(&mut self, state: &mut WorkerState) -> io::Result<()> {
         self.session.begin_drain(state.grace_millis(), &mut state.out);
         let now = state.clock.now().time;
@@ -411,69 +400,8 @@ impl Connection {
         self.send(&state.out)
     }
 
-    /// Parses one read in a cluster, and submits the requests that need the log. Appends the replies
-    /// that need not wait to `out`.
-    #[inline(always)]
-    fn submit_read<F: FnMut() -> Now>(
-        &mut self,
-        workspace: &mut Workspace,
-        clock: &mut DecisionClock<F>,
-        input: &[u8],
-        has_filled_buffer: bool,
-        out: &mut Vec<u8>,
-    ) {
-        let (mut pipeline, progress) = self.session.parse_frames(workspace, clock, input);
-        self.store_unread(&input[progress.consumed..]);
-        let service = &workspace.decider.service;
-        let ordering = self.ordering_for(&workspace.queue, service.state(), &pipeline, &progress);
-        let requests = &mut workspace.queue.requests;
-        if !self.pending_reads.submit(service, &mut pipeline, requests, ordering, clock) {
-            self.session.write_replies(workspace, &pipeline, &progress, clock, out);
-            self.pending_reads.recent_denials.record(&workspace.queue.requests);
-            return self.finish_read(&progress, has_filled_buffer, clock.now().time);
-        }
-
-        self.is_busy = false;
-        if ordering.allows_later_reads() {
-            self.session.write_share_replies(workspace, &mut pipeline, clock, out);
-            self.finish_read(&progress, has_filled_buffer, pipeline.read_at);
-        }
-        let queue = workspace.take_queue();
-        let started_at = SystemClock::raw();
-        self.pending_reads.push(PendingRead { queue, pipeline, progress, ordering, started_at });
-    }
-
-    #[inline(always)]
-    fn ordering_for(
-        &self,
-        queue: &ReplyQueue,
-        state: &State,
-        pipeline: &RequestPipeline,
-        progress: &ParseProgress,
-    ) -> ReadOrdering {
-        let must_pause = progress.should_close
-            || self.session.has_auth_delay()
-            || self.deadline.is_lingering()
-            || self.pending_reads.has_other_policy_than(pipeline);
-        if !must_pause && self.session.may_reorder() {
-            if queue.requests.may_wait_for_shares(state) {
-                ReadOrdering::Blocking
-            } else if queue.depends_on_earlier_reads() {
-                ReadOrdering::Sequenced
-            } else {
-                ReadOrdering::Concurrent
-            }
-        } else if !must_pause && queue.requests.may_reorder(state) {
-            ReadOrdering::Concurrent
-        } else if self.pending_reads.is_empty() {
-            ReadOrdering::Blocking
-        } else {
-            ReadOrdering::Deferred
-        }
-    }
-
     fn can_read_more(&self) -> bool {
-        self.pending_reads.accepts_more()
+        self.session.backlog().accepts_more()
             && !self.session.reporter().is_memory_low()
             // A connection can only migrate without pending reads.
             && !self.should_migrate()
@@ -485,20 +413,19 @@ impl Connection {
     fn poll_pending_reads(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let state = Rc::clone(&self.state);
         let state = &mut *state.borrow_mut();
-        if self.pending_reads.has_due_deferred() {
-            let service = &state.workspace.decider.service;
-            self.pending_reads.submit_deferred(service, &mut state.clock.decision_clock());
-        }
-
-        let Some(first) = self.pending_reads.poll_decided(context) else { return Poll::Pending };
         state.out.clear();
-        let mut has_overdue = self.reply_to_read(first, state);
+        let (mut has_replied, mut has_overdue) = (false, false);
         // One entry often decides many reads, whose replies share a write.
-        while state.out.len() < WRITE_BUFFER_BYTES_MAX
-            && !self.pending_reads.has_due_deferred()
-            && let Some(read) = self.pending_reads.poll_decided(context)
-        {
-            has_overdue |= self.reply_to_read(read, state);
+        while state.out.len() < WRITE_BUFFER_BYTES_MAX {
+            let was_blocked = self.session.backlog().is_blocked();
+            let Some(read) = self.session.poll_decided(&mut state.workspace, context) else {
+                break;
+            };
+            has_overdue |= self.reply_to_read(read, was_blocked, state);
+            has_replied = true;
+        }
+        if !has_replied {
+            return Poll::Pending;
         }
 
         let sent = self.send(&state.out);
@@ -509,23 +436,27 @@ impl Connection {
 
     /// Appends a decided read's replies to the worker's output. Reports the checks that missed their
     /// deadlines, and returns whether there were any.
-    #[inline(always)]
-    fn reply_to_read(&mut self, read: PendingRead, state: &mut WorkerState) -> bool {
-        let PendingRead { queue, pipeline, progress, ordering, started_at } = read;
+    fn reply_to_read(
+        &mut self,
+        read: PendingRead,
+        was_blocked: bool,
+        state: &mut WorkerState,
+    ) -> bool {
+        let PendingRead { progress, read_at, started_at, .. } = read;
         let WorkerState { workspace, clock, out, .. } = state;
-        workspace.restore_queue(queue);
-        let mut clock = clock.decision_clock();
-        self.session.write_replies(workspace, &pipeline, &progress, &mut clock, out);
-        self.pending_reads.recent_denials.record(&workspace.queue.requests);
-        if !ordering.allows_later_reads() {
-            self.finish_read(&progress, false, clock.now().time);
+        self.session.write_replies(read, workspace, &mut clock.decision_clock(), out);
+        let ended_at = clock.time();
+        let nanos = ended_at.since(read_at).get();
+        workspace.decider.cells.record_duration(nanos, progress.frames as u64);
+        if was_blocked && !self.session.backlog().is_blocked() {
+            self.finish_read(&progress, false, ended_at);
         }
 
         let waited = Nanos::new(SystemClock::raw().saturating_sub(started_at));
         if waited < LONG_WAIT {
             return false;
         }
-        let overdue = workspace.queue.overdue_checks(pipeline.read_at.after(waited));
+        let overdue = workspace.queue.overdue_checks(read_at.after(waited));
         for _ in 0..overdue {
             let detail = "the cluster decided a check after its deadline";
             self.session.reporter().report(UnservedCause::CallerGone, &detail);

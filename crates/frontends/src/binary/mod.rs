@@ -5,8 +5,7 @@
 //! | `worker` | Serves the connections of one thread, and checks their deadlines. |
 //! | `worker_state` | The decider, buffers and clock that these connections share. |
 //! | `connection`, `deadline` | The I/O loop of one socket, and its timeouts. |
-//! | `pending_reads` | Orders a connection's reads while they wait for the Raft log. |
-//! | `session` | Turns frames into service requests, and outcomes into replies. No I/O. |
+//! | `session` | Turns frames into service requests, and outcomes into replies. No sockets. |
 //! | `convert` | Converts between engine types and wire types. |
 
 mod session;
@@ -14,8 +13,6 @@ mod session;
 mod convert;
 
 mod session_guard;
-
-mod pending_reads;
 
 mod connection;
 
@@ -43,7 +40,6 @@ pub(crate) mod fuzz_codec;
 
 #[cfg(any(test, fuzzing))]
 pub(crate) use session::tests::fuzz;
-pub use session::{ParseProgress, ReplyQueue, Session, Workspace};
 
 /// Starts serving `endpoints` on `count` worker threads. At shutdown, clients have `grace` to
 /// disconnect.

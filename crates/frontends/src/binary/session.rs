@@ -1,19 +1,20 @@
-//! The protocol state machine of one connection. It does no I/O, and gets the time from the
-//! caller's [`DecisionClock`].
+//! The protocol state machine of one connection. It has no socket, and decides by the caller's
+//! [`DecisionClock`].
 //!
 //! ```text
 //! bytes ── parse ──> ReplyQueue ── the service decides ── reply ──> bytes
 //! ```
 //!
-//! The frames of one read are handled in two passes. The first parses the frames and then resolves their
-//! requests, so that the counters can be prefetched. The second decides the requests and encodes
-//! the replies, in the order of the frames.
+//! [`Session::handle_bytes`] handles the frames of one read in two passes. The first parses the frames,
+//! so that their requests can be resolved and prefetched together. The second decides the requests and
+//! encodes the replies, in the order of the frames.
 //!
-//! A standalone node runs both passes with [`Session::handle_bytes`]. A cluster node calls
-//! [`Session::parse_frames`], submits the requests to the log, and calls [`Session::write_replies`]
-//! once their outcomes are known.
+//! In a cluster, only the Raft log changes counters. A read that may change one waits in the [`Backlog`]
+//! between the passes, until [`Session::poll_decided`] returns it.
 
 mod queue;
+
+mod backlog;
 
 mod parse;
 
@@ -40,6 +41,7 @@ use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::table::{DecisionClock, Pinned};
 use tollkeeper_engine::time::{Nanos, Now, Timestamp};
+use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_protocol::limits::{
     BATCH_ITEMS_MAX, FRAME_BYTES_MAX, HANDSHAKE_FRAME_BYTES_MAX, IN_FLIGHT_MAX,
     WRITE_BUFFER_BYTES_MAX,
@@ -48,7 +50,7 @@ use tollkeeper_protocol::response::ErrorAnswer;
 use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::{Envelope, next_frame};
 use tollkeeper_service::{
-    Decider, LoadedPolicy, PendingSave, RequestPipeline, Service, ServiceView, UnservedCause,
+    Decider, LoadedPolicy, PendingSave, Reordering, Service, ServiceView, UnservedCause,
 };
 
 use crate::Client;
@@ -56,9 +58,10 @@ use crate::buffer_memory::BufferMemoryGuard;
 use crate::reporter::UnservedReporter;
 
 use error::encode_error;
-use waits::PermitWaits;
+use queue::ReplyQueue;
+use waits::Waits;
 
-pub use queue::ReplyQueue;
+pub(super) use backlog::{Backlog, ParseProgress, PendingRead};
 
 /// How many requests a standalone node queues before it decides them and checks the size of the
 /// output. Replies may be long, so one read could otherwise far exceed `WRITE_BUFFER_BYTES_MAX`.
@@ -71,7 +74,7 @@ const BATCH_REQUESTS_MAX: usize = COMMANDS_MAX - BATCH_ITEMS_MAX;
 const TOO_MANY_ERRORS: &str = "the connection had too many protocol errors";
 
 /// The protocol state of one connection.
-pub struct Session {
+pub(super) struct Session {
     client: Client,
     state: SessionState,
     protocol_errors: usize,
@@ -87,10 +90,9 @@ pub struct Session {
     wants_subjects: bool,
     /// Whether HELLO had the flag `MAY_REORDER`.
     may_reorder: bool,
-    /// How many checks of earlier reads wait for the log, and ask for a tied permit.
-    tied_in_flight: usize,
+    backlog: Backlog,
     /// `None` unless HELLO had the flag `PERMIT_WAITS`.
-    permit_waits: Option<Box<PermitWaits>>,
+    permit_waits: Option<Box<Waits>>,
 }
 
 /// A permit that is released when its connection closes.
@@ -110,27 +112,13 @@ enum SessionState {
     Closed,
 }
 
-/// How far a session got through its input.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ParseProgress {
-    /// In bytes. The caller must pass the remaining bytes again.
-    pub consumed: usize,
-    pub frames: usize,
-    /// How many of the frames get a reply.
-    pub replies: usize,
-    /// Whether to close the connection after sending the replies.
-    pub should_close: bool,
-    /// Whether parsing stopped early. The caller must call again without waiting for more input.
-    pub has_more: bool,
-}
-
 /// Scratch space that all sessions of a worker thread share.
-pub struct Workspace {
-    pub decider: Decider,
-    pub queue: ReplyQueue,
+pub(super) struct Workspace {
+    pub(super) decider: Decider,
+    pub(super) queue: ReplyQueue,
     /// When the input was read from the socket, which may be before it waited for earlier replies.
     /// `None` means now.
-    pub arrived_at: Option<Timestamp>,
+    pub(super) arrived_at: Option<Timestamp>,
     /// Replacements for queues that are waiting for the log.
     spare_queues: Vec<ReplyQueue>,
     /// Scratch space for a header value or a body.
@@ -140,18 +128,18 @@ pub struct Workspace {
 const SPARE_QUEUES_MAX: usize = 64;
 
 impl Workspace {
-    pub fn new(decider: Decider) -> Self {
+    pub(super) fn new(decider: Decider) -> Self {
         let queue = ReplyQueue::default();
         Self { decider, queue, arrived_at: None, spare_queues: Vec::new(), text: String::new() }
     }
 
     /// Removes the queue, so that it can wait for the log while other sessions use the workspace.
-    pub fn take_queue(&mut self) -> ReplyQueue {
+    fn take_queue(&mut self) -> ReplyQueue {
         core::mem::replace(&mut self.queue, self.spare_queues.pop().unwrap_or_default())
     }
 
     /// Puts back a queue from [`Self::take_queue`], before its replies are written.
-    pub fn restore_queue(&mut self, queue: ReplyQueue) {
+    fn restore_queue(&mut self, queue: ReplyQueue) {
         let spare = core::mem::replace(&mut self.queue, queue);
         if spare.requests.is_reusable() && self.spare_queues.len() < SPARE_QUEUES_MAX {
             self.spare_queues.push(spare);
@@ -170,24 +158,13 @@ struct SessionContext<'w, F> {
     text: &'w mut String,
 }
 
-impl<'w, F> SessionContext<'w, F> {
-    fn new(
-        decider: &'w mut Decider,
-        view: ServiceView<'w>,
-        clock: &'w mut DecisionClock<F>,
-        text: &'w mut String,
-    ) -> Self {
-        Self { decider, view, clock, arrived_at: None, earliest_arrival: None, text }
-    }
-}
-
 /// Appends an error that belongs to no call, and announces that the connection closes.
 pub(super) fn write_refusal(code: Code, message: &str, out: &mut Vec<u8>) {
     encode_error(&ErrorAnswer::new(code, message).closing(), Envelope::Call(0), out);
 }
 
 impl Session {
-    pub fn new(client: Client) -> Self {
+    pub(super) fn new(client: Client) -> Self {
         Self {
             client,
             state: SessionState::AwaitingHello,
@@ -198,7 +175,7 @@ impl Session {
             retry_timeout: None,
             wants_subjects: false,
             may_reorder: false,
-            tied_in_flight: 0,
+            backlog: Backlog::default(),
             permit_waits: None,
         }
     }
@@ -212,131 +189,123 @@ impl Session {
     }
 
     /// Returns whether HELLO was accepted and the session has not closed.
-    pub fn is_open(&self) -> bool {
+    pub(super) fn is_open(&self) -> bool {
         matches!(self.state, SessionState::Open | SessionState::Draining)
     }
 
-    /// Returns whether the client accepts that a later request overtakes an earlier one.
-    pub(super) fn may_reorder(&self) -> bool {
-        self.may_reorder
+    #[inline]
+    pub(super) fn backlog(&self) -> &Backlog {
+        &self.backlog
+    }
+
+    fn reordering(&self) -> Reordering {
+        match self.state {
+            SessionState::Open if self.auth_delay.is_some() => Reordering::Never,
+            SessionState::Open if self.may_reorder => Reordering::Responses,
+            SessionState::Open => Reordering::SharesOnly,
+            _ => Reordering::Never,
+        }
     }
 
     #[inline]
-    pub fn frame_bytes_max(&self) -> usize {
+    pub(super) fn frame_bytes_max(&self) -> usize {
         if self.is_open() { FRAME_BYTES_MAX } else { HANDSHAKE_FRAME_BYTES_MAX }
     }
 
-    /// Decides the complete frames in `input` on a standalone node, and appends the replies to
+    /// Decides the complete frames in `input`, and appends the replies that need not wait for the log to
     /// `out`.
     ///
     /// Stops early at the maximum number of requests in flight or of bytes to write. The caller
     /// then sends `out`, and calls again with the rest of `input`.
-    pub fn handle_bytes<F: FnMut() -> Now>(
+    pub(super) fn handle_bytes<F: FnMut() -> Now>(
         &mut self,
         workspace: &mut Workspace,
         clock: &mut DecisionClock<F>,
         input: &[u8],
         out: &mut Vec<u8>,
     ) -> ParseProgress {
-        let service = Arc::clone(&workspace.decider.service);
-        let loaded = service.loaded();
-        let table = service.state().table();
+        let service = &workspace.decider.service;
+        let (loaded, table) = (service.loaded(), service.state().table());
+        let (is_in_cluster, read_at) = (service.is_in_cluster(), clock.now().time);
+        let long_max = if is_in_cluster { BATCH_REQUESTS_MAX } else { LONG_REPLIES_MAX };
         let pinned = table.pin();
         let (queue, mut context) = workspace.split(&loaded, &pinned, clock);
 
         let mut progress = ParseProgress::default();
-        loop {
-            queue.clear();
-            let rest = &input[progress.consumed..];
-            let replies_max = IN_FLIGHT_MAX - progress.replies;
-            let parsed = self.parse(queue, &mut context, rest, replies_max, LONG_REPLIES_MAX);
+        let must_wait = loop {
+            queue.begin(Arc::clone(&loaded));
+            self.parse(queue, &mut context, input, &mut progress, long_max);
+            let must_wait =
+                self.backlog.submit(queue, self.reordering(), context.decider, context.clock);
+            if must_wait.is_some() {
+                break must_wait;
+            }
+
             self.reply(queue, &mut context, out);
             if let Some(save) = queue.requests.take_pending_save() {
                 self.pending_save = Some(save);
             }
-
-            progress.consumed += parsed.consumed;
-            progress.frames += parsed.frames;
-            progress.replies += parsed.replies;
-
             let is_full = progress.replies >= IN_FLIGHT_MAX || out.len() >= WRITE_BUFFER_BYTES_MAX;
-            if !parsed.has_more || is_full || self.auth_delay.is_some() {
-                context.record_metrics(progress.frames, parsed.should_close);
-                return ParseProgress {
-                    has_more: parsed.has_more,
-                    should_close: parsed.should_close,
-                    ..progress
-                };
+            if !progress.has_more || is_full || is_in_cluster || self.auth_delay.is_some() {
+                break None;
             }
+        };
+        context.record_metrics(progress.frames, progress.should_close);
+
+        if let Some(must_wait) = must_wait {
+            if must_wait.allows_early_responses() && queue.requests.has_share_decisions() {
+                self.reply_from_shares(queue, &mut context, out);
+            }
+            progress.is_pending = true;
+            let (queue, started_at) = (workspace.take_queue(), SystemClock::raw());
+            self.backlog.push(PendingRead { queue, progress, read_at, started_at }, must_wait);
         }
+        progress
     }
 
-    /// Parses the complete frames in `input` into the workspace's queue, for a cluster to decide.
-    /// Stops at a frame that closes the connection, so that no later request is applied.
-    pub fn parse_frames<F: FnMut() -> Now>(
+    /// Removes the oldest read of the backlog that is decided. The caller must pass the read to
+    /// [`Self::write_replies`].
+    pub(super) fn poll_decided(
         &mut self,
         workspace: &mut Workspace,
+        context: &mut Context<'_>,
+    ) -> Option<PendingRead> {
+        self.backlog.poll_decided(&mut workspace.decider, context)
+    }
+
+    /// Appends the replies of a decided read to `out`, and leaves its requests in the workspace.
+    pub(super) fn write_replies<F: FnMut() -> Now>(
+        &mut self,
+        read: PendingRead,
+        workspace: &mut Workspace,
         clock: &mut DecisionClock<F>,
-        input: &[u8],
-    ) -> (RequestPipeline, ParseProgress) {
-        let pipeline = RequestPipeline::new(&workspace.decider.service, clock.now().time);
+        out: &mut Vec<u8>,
+    ) {
+        let loaded = Arc::clone(read.queue.requests.loaded());
+        workspace.restore_queue(read.queue);
         let table = workspace.decider.service.state().table();
         let pinned = table.pin();
-        let (queue, mut context) = workspace.split(&pipeline.loaded, &pinned, clock);
-
-        queue.clear();
-        let progress = self.parse(queue, &mut context, input, IN_FLIGHT_MAX, BATCH_REQUESTS_MAX);
-        context.record_metrics(progress.frames, progress.should_close);
-        self.tied_in_flight += queue.tied_count;
-        (pipeline, progress)
+        let (queue, mut context) = workspace.split(&loaded, &pinned, clock);
+        self.reply(queue, &mut context, out);
     }
 
-    /// Appends the replies for the workspace's queue to `out`, once `pipeline` has the outcomes.
-    pub fn write_replies<F: FnMut() -> Now>(
-        &mut self,
-        workspace: &mut Workspace,
-        pipeline: &RequestPipeline,
-        progress: &ParseProgress,
-        clock: &mut DecisionClock<F>,
-        out: &mut Vec<u8>,
-    ) {
-        let Workspace { decider, queue, text, .. } = workspace;
-        self.tied_in_flight -= queue.tied_count;
-        pipeline.finish(decider, clock, progress.frames, |decider, view, clock| {
-            let mut context = SessionContext::new(decider, view, clock, text);
-            self.reply(queue, &mut context, out);
-        });
-    }
-
-    /// Appends the replies that were decided from quota shares, and so need not wait for the log.
-    pub fn write_share_replies<F: FnMut() -> Now>(
-        &mut self,
-        workspace: &mut Workspace,
-        pipeline: &mut RequestPipeline,
-        clock: &mut DecisionClock<F>,
-        out: &mut Vec<u8>,
-    ) {
-        let Workspace { decider, queue, text, .. } = workspace;
-        pipeline.finish_early(decider, |requests, decider, view| {
-            let mut context = SessionContext::new(decider, view, clock, text);
-            self.reply_from_shares(queue, requests, &mut context, out);
-        });
-    }
-
-    /// Parses frames until `replies_max` replies, or `long_max` possibly long replies, are queued.
+    /// Continues to parse `input` until the replies in flight reach their maximum, or `long_max` possibly
+    /// long replies are queued. Stops at a frame that closes the connection, so that no later request is
+    /// applied.
     #[inline(never)]
     fn parse<F: FnMut() -> Now>(
         &mut self,
         queue: &mut ReplyQueue,
         context: &mut SessionContext<'_, F>,
         input: &[u8],
-        replies_max: usize,
+        progress: &mut ParseProgress,
         long_max: usize,
-    ) -> ParseProgress {
-        let (mut rest, mut frames, mut replies, mut has_more) = (input, 0, 0, false);
+    ) {
+        let ParseProgress { consumed, mut frames, mut replies, .. } = *progress;
+        let (mut rest, mut has_more) = (&input[consumed..], false);
         self.client.access(&context.view.loaded.principals);
         while self.state != SessionState::Closed {
-            let is_full = replies >= replies_max || queue.long_replies() >= long_max;
+            let is_full = replies >= IN_FLIGHT_MAX || queue.long_replies() >= long_max;
             if is_full || self.auth_delay.is_some() {
                 has_more = true;
                 break;
@@ -344,7 +313,7 @@ impl Session {
 
             let Ok(Some((frame, bytes))) = next_frame(rest, self.frame_bytes_max()) else {
                 if !rest.is_empty() {
-                    self.close_if_malformed(queue, input, rest);
+                    self.close_if_malformed(queue, &input[consumed..], rest);
                 }
                 break;
             };
@@ -353,15 +322,10 @@ impl Session {
             replies += usize::from(self.parse_frame(queue, context, frame));
         }
 
-        context.decider.resolve_checks(&mut queue.requests, context.view.loaded);
-        let should_close = self.state == SessionState::Closed;
-        ParseProgress {
-            consumed: input.len() - rest.len(),
-            frames,
-            replies,
-            has_more,
-            should_close,
-        }
+        let (consumed, should_close) =
+            (input.len() - rest.len(), self.state == SessionState::Closed);
+        *progress =
+            ParseProgress { consumed, frames, replies, has_more, should_close, is_pending: false };
     }
 
     /// Closes the session if `rest`, which is the end of `input`, starts with an invalid length.
@@ -388,28 +352,24 @@ impl Session {
     }
 
     /// Returns a save that must succeed before the caller sends the replies.
-    pub fn take_pending_save(&mut self) -> Option<PendingSave> {
+    pub(super) fn take_pending_save(&mut self) -> Option<PendingSave> {
         self.pending_save.take()
-    }
-
-    pub fn has_auth_delay(&self) -> bool {
-        self.auth_delay.is_some()
     }
 
     /// Returns how long the caller must wait before sending the replies. Parsing is paused until
     /// the delay is taken.
-    pub fn take_auth_delay(&mut self) -> Option<Duration> {
+    pub(super) fn take_auth_delay(&mut self) -> Option<Duration> {
         self.auth_delay.take()
     }
 
     /// Returns whether any response to WAIT is held back.
-    #[inline(always)]
-    pub fn has_held_responses(&self) -> bool {
+    #[inline]
+    pub(super) fn has_held_responses(&self) -> bool {
         self.permit_waits.as_ref().is_some_and(|waits| waits.has_held_responses())
     }
 
     /// Appends the responses to WAIT that are due.
-    pub fn poll_held_responses(&mut self, context: &mut Context<'_>, out: &mut Vec<u8>) {
+    pub(super) fn poll_held_responses(&mut self, context: &mut Context<'_>, out: &mut Vec<u8>) {
         if let Some(waits) = &mut self.permit_waits {
             waits.poll_responses(context, out);
         }
@@ -418,7 +378,7 @@ impl Session {
     /// Removes the session's checks from the queue for permits. Appends the held responses, unless the
     /// session has sent its last frame.
     #[cold]
-    pub fn end_waits(&mut self, out: &mut Vec<u8>) {
+    pub(super) fn end_waits(&mut self, out: &mut Vec<u8>) {
         let out = if self.is_open() { out } else { &mut Vec::new() };
         if let Some(waits) = &mut self.permit_waits {
             waits.end(out);
@@ -426,7 +386,11 @@ impl Session {
     }
 
     /// Releases the tied permits. Call this once the connection has closed.
-    pub fn end<F: FnMut() -> Now>(&mut self, service: &Service, clock: &mut DecisionClock<F>) {
+    pub(super) fn end<F: FnMut() -> Now>(
+        &mut self,
+        service: &Service,
+        clock: &mut DecisionClock<F>,
+    ) {
         if !self.has_tied_permits() {
             return;
         }
@@ -450,7 +414,7 @@ impl Session {
     }
 
     /// Closes the session and appends a final error to `out`. Does nothing if already closed.
-    pub fn close(&mut self, code: Code, message: &str, out: &mut Vec<u8>) {
+    pub(super) fn close(&mut self, code: Code, message: &str, out: &mut Vec<u8>) {
         if self.state != SessionState::Closed {
             self.state = SessionState::Closed;
             write_refusal(code, message, out);
@@ -466,8 +430,8 @@ impl Workspace {
         clock: &'w mut DecisionClock<F>,
     ) -> (&'w mut ReplyQueue, SessionContext<'w, F>) {
         let Self { decider, queue, arrived_at, text, .. } = self;
-        let context = SessionContext::new(decider, ServiceView { loaded, pinned }, clock, text);
-        (queue, SessionContext { arrived_at: *arrived_at, ..context })
+        let (view, arrived_at) = (ServiceView { loaded, pinned }, *arrived_at);
+        (queue, SessionContext { decider, view, clock, arrived_at, earliest_arrival: None, text })
     }
 }
 

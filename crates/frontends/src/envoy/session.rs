@@ -134,7 +134,7 @@ fn is_delayed(batch: &RequestBatch, index: usize) -> bool {
     let item = batch.item(index);
     match item.outcome() {
         ItemOutcome::Decided { decision, .. } => {
-            decision.delay != Nanos::ZERO || item.has_waited() || item.next_attempt().is_some()
+            decision.delay != Nanos::ZERO || item.has_waited() || item.has_provisional_denial()
         }
         _ => false,
     }

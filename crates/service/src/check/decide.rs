@@ -27,11 +27,12 @@ use crate::{CheckError, LoadedPolicy, Service, TokenValidity};
 use super::billing::complete_totals;
 use super::billing::mode_gaps::record_unbilled_gaps;
 use super::billing::names::is_for_account;
+use super::command_builder::CommandBuilder;
 use super::deadline::DeadlineClock;
 use super::local_fallback::Fallback;
 use super::memory_gate::MemoryGate;
 use super::new_keys::decide_new_key_item;
-use super::permit_denials::{deny_out_of_turn, deny_undecided};
+use super::permit_denials::deny_undecided;
 use super::request::{Intent, ItemStage, Operation, Owner, RefusedItem, Requests, ServiceView};
 
 /// The buffers and metric cells with which one frontend thread resolves and decides requests.
@@ -41,6 +42,7 @@ pub struct Decider {
     pub(super) offenders: OffenderRecorder,
     pub(super) denial_spans: DenialRecorder,
     pub(super) scratch: Scratch,
+    pub(super) command_builder: CommandBuilder,
     details: CommandDetails,
     pub(super) memory_gate: MemoryGate,
 }
@@ -56,40 +58,9 @@ impl Decider {
             offenders,
             denial_spans,
             scratch: Scratch::default(),
+            command_builder: CommandBuilder::default(),
             details: CommandDetails::default(),
             memory_gate: MemoryGate::default(),
-        }
-    }
-
-    /// Resolves a request into charges.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the request does not fit the policy. The error is also stored as the request's
-    /// outcome.
-    #[inline(never)]
-    pub fn resolve(
-        &mut self,
-        requests: &mut Requests,
-        index: usize,
-        loaded: &LoadedPolicy,
-    ) -> Result<(), CheckError> {
-        requests.resolve(index, loaded, &mut self.scratch, &|| self.service.now())
-    }
-
-    /// Resolves all checks that are not yet resolved, which is faster than one by one. An invalid check
-    /// stores its error as its outcome.
-    #[inline(always)]
-    pub fn resolve_checks(&mut self, requests: &mut Requests, loaded: &LoadedPolicy) {
-        requests.resolve_checks(loaded, &mut self.scratch, &|| self.service.now());
-        self.keep_waiters_in_order(requests, loaded);
-    }
-
-    /// Denies the resolved checks that must wait their turn for a permit.
-    #[inline(always)]
-    pub(super) fn keep_waiters_in_order(&self, requests: &mut Requests, loaded: &LoadedPolicy) {
-        if requests.has_attempts() {
-            deny_out_of_turn(&self.service, requests, loaded);
         }
     }
 
@@ -108,7 +79,7 @@ impl Decider {
 
     /// Finishes the requests at `indexes` in order, except for those that are already finished.
     #[inline(never)]
-    pub fn decide<F: FnMut() -> Now>(
+    pub(super) fn decide<F: FnMut() -> Now>(
         &mut self,
         requests: &mut Requests,
         indexes: Range<usize>,
@@ -392,8 +363,8 @@ impl Decider {
         let service = &*self.service;
         let loaded = view.loaded;
 
-        // In a cluster, applying the entry has recorded the refusal, and `PendingRequests` has
-        // already retried without the full limit.
+        // In a cluster, applying the entry has recorded the refusal, and the batch has already
+        // retried without the full limit.
         if let CheckError::Refused(refusal @ Refusal::TableFull { limit, .. }) = error
             && !service.is_in_cluster()
         {

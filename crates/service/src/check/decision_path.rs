@@ -15,8 +15,8 @@
 //!
 //! A request that is past its deadline or too large for the log is rejected instead.
 //!
-//! `decide.rs` implements the first path, `local_fallback.rs` the fourth, and `consensus.rs` the
-//! others. A standalone node always takes the first path, so it creates no selector.
+//! `decide.rs` implements the first path, `local_fallback.rs` the fourth, and `command_builder.rs`
+//! the others. A standalone node always takes the first path, so it creates no selector.
 
 use tollkeeper_engine::batch::{Command, LogHealth, SubmitError};
 use tollkeeper_engine::charge::{Amend, CHARGES_MAX, Charge};

@@ -16,6 +16,8 @@ use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::{Reading, Verdict};
 use tollkeeper_engine::key::Key;
 
+use crate::Core;
+
 use super::request::{ItemStage, Requests};
 
 /// A denial without the log saves about as much CPU time as this many lookups take.
@@ -29,14 +31,17 @@ const FILTER_WORDS: usize = 128;
 
 /// Tracks whether enough of a connection's recent requests were denied to pay for the lookups.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct RecentDenials {
+pub(super) struct RecentDenials {
     lookups_left: usize,
 }
 
 impl RecentDenials {
     /// Records the outcomes of requests that have been decided.
     #[inline]
-    pub fn record(&mut self, requests: &Requests) {
+    pub(super) fn record(&mut self, requests: &Requests, core: &Core) {
+        if !core.is_in_cluster() {
+            return;
+        }
         let is_denial = |outcome: &&Outcome| matches!(outcome, Outcome::Decided(decision) if decision.verdict == Verdict::Deny);
         let denials = requests.outcomes().iter().filter(is_denial).count();
         let lookups = self.lookups_left + denials * LOOKUPS_PER_DENIAL;
@@ -63,6 +68,11 @@ pub(super) struct EarlierReads<'a> {
 
 impl EarlierReads<'_> {
     pub(super) const NONE: Self = Self { pending: None, has_only_checks: true, had_denials: false };
+
+    /// Describes a connection whose earlier reads are all finished.
+    pub(super) fn after(recent_denials: RecentDenials) -> Self {
+        Self { had_denials: !recent_denials.is_empty(), ..Self::NONE }
+    }
 }
 
 /// The keys that unapplied checks may charge, as a Bloom filter. A false positive only sends a denial

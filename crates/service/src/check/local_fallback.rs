@@ -136,7 +136,7 @@ impl FallbackDecider<'_> {
             // A client without a session can still get exact decisions, so this is not a missed
             // deadline.
             && !matches!(requests.item(index).operation(), Operation::OpenSession { .. })
-            && let Some(within) = requests.submission.log_wait_max
+            && let Some(within) = requests.log_wait_max()
             && let Some(log) = self.core.log()
         {
             log.record_deadline_miss(within);

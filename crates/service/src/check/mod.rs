@@ -4,14 +4,14 @@
 //! cluster. A frontend therefore only parses requests and writes responses, and this module does
 //! the rest. It changes counters, but never the policy or operators' records.
 //!
-//! A request passes through four steps:
+//! The requests of one socket read form a [`Batch`](crate::Batch), a state machine without I/O. It
+//! takes each request through four steps:
 //!
-//! 1. **Collect** (`request.rs`). The frontend adds the requests from one socket read to
-//!    [`Requests`](crate::Requests).
+//! 1. **Collect** (`request.rs`). The frontend adds the requests to [`Requests`](crate::Requests).
 //! 2. **Resolve** (`request/resolve.rs`). The policy turns each request into charges on counters.
 //! 3. **Decide**. `decision_path.rs` selects this node's table, a quota share or the Raft log.
-//!    Requests for the log form one command batch (`consensus.rs`), and a
-//!    [`RequestPipeline`](crate::RequestPipeline) waits until this node has applied it. A
+//!    Requests for the log form one command batch (`command_builder.rs`), and a
+//!    [`BatchDriver`](crate::BatchDriver) waits until this node has applied it. A
 //!    [`Decider`](crate::Decider) applies the other requests, and records all outcomes
 //!    (`counting.rs`).
 //! 4. **Respond** (`request/outcome.rs`). The frontend encodes each
@@ -24,19 +24,29 @@
 //! If no exact decision arrives in time, the node decides locally (`local_fallback.rs`), and
 //! updates the log afterwards (`reconciliation.rs` and `deferred_writes.rs`).
 //!
-//! The binary frontend drives these steps itself. The others use a
-//! [`RequestBatch`](crate::RequestBatch), which does steps 2 and 3 in one call, and can park the
+//! A binary connection polls several batches at once, in [`PendingReads`](crate::PendingReads). The
+//! other frontends await one [`RequestBatch`](crate::RequestBatch) at a time, which can park the
 //! response to a delayed request (`parking.rs`).
 //!
-//! A check that waits for a permit takes these steps once per attempt (`request/waiting.rs`), and is in
+//! A check that waits for a permit takes these steps once per attempt (`permit_waits.rs`), and is in
 //! `permit_queue.rs` in between.
 //!
 //! `billing/` maintains usage totals. Redis commands and scripts have no policy:
 //! `redis_requests.rs` passes them to the store, and `redis.rs` counts them.
 
+pub(super) mod batch;
+
+pub(super) mod batch_driver;
+
+pub(super) mod pending_reads;
+
+pub(super) mod request_batch;
+
 pub(super) mod request;
 
-pub(super) mod denial_shortcut;
+mod command_builder;
+
+mod denial_shortcut;
 
 mod decision_path;
 
@@ -62,17 +72,13 @@ mod deferred_writes;
 
 pub(super) mod idempotency;
 
-mod consensus;
-
 pub(super) mod relay;
-
-pub(super) mod pipeline;
-
-pub(super) mod request_batch;
 
 mod parking;
 
 mod parking_slots;
+
+pub(super) mod permit_waits;
 
 pub(super) mod permit_queue;
 

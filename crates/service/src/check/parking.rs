@@ -20,18 +20,20 @@ use tokio::time::sleep;
 use tollkeeper_engine::charge::{Charge, Effect};
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::permit::PermitId;
-use tollkeeper_engine::time::{Nanos, Timestamp};
+use tollkeeper_engine::time::Nanos;
 use tollkeeper_platform::clock::ticks::Stopwatch;
 use tollkeeper_platform::metrics::cells::Protocol;
-use tollkeeper_policy::{Handle, Policy, Scratch};
+use tollkeeper_policy::{Handle, Policy};
 
 use crate::observe::denial_log::AdviceTopic;
-use crate::{LoadedPolicy, PermitWaiter, Service, lock};
+use crate::{LoadedPolicy, Service, lock};
 
 use super::billing::GapTime;
 use super::deferred_writes::DeferredWrites;
 use super::error::CheckError;
 use super::parking_slots::Waiter;
+use super::permit_queue::PermitWaiter;
+use super::permit_waits::{PermitWaits, WaitBound};
 use super::request::{ItemOutcome, ItemView, WaitStage};
 use super::request_batch::RequestBatch;
 
@@ -133,13 +135,12 @@ impl RequestBatch {
             return self.wait_out_delay(&service, slot).await;
         };
 
-        let waited = Stopwatch::start();
-        let ticket = service.permit_queue().issue_ticket(service.now().time);
+        let (waited, arrived_at) = (Stopwatch::start(), service.now().time);
         // Cluster time can pause or move backwards during the wait, unlike the caller's timeout.
-        let caller_timeout = self.submission.caller_deadline.map(|at| at.since(service.now().time));
-        self.set_wait_stage(index, WaitStage::First, ticket);
-        let (mut waiter, mut caller_left) = (None, pin!(caller_left));
-        let mut attempts = 0;
+        let caller_timeout = self.caller_deadline().map(|at| at.since(arrived_at));
+        let (mut waits, bound) = (PermitWaits::default(), WaitBound::Parked(max_wait));
+        waits.begin_attempt(&service, self, index, None, bound, arrived_at);
+        let (mut attempts, mut caller_left) = (0, pin!(caller_left));
         let slot = loop {
             let resolved_under = Arc::clone(self.loaded());
             let left =
@@ -149,42 +150,41 @@ impl RequestBatch {
             if item.has_waited()
                 && matches!(item.outcome(), ItemOutcome::Failed(CheckError::StaleHandle(_)))
             {
-                self.restart_to_deny(index, resolved_under);
+                self.restart(index, resolved_under);
+                self.item_mut(index).deny_as_last_attempt();
                 continue;
             }
-            if item.next_attempt().is_none() {
+            let slot = slot.filter(|_| !item.has_provisional_denial());
+            let Some(ticket) = waits.end_attempt(&service, item, self.loaded(), bound) else {
                 break slot;
-            }
+            };
 
-            drop(slot);
-            waiter = PermitWaiter::enqueue(&service, waiter, item, self.loaded(), max_wait);
-            waiter.iter().for_each(|waiter| waiter.raise_age(waited.elapsed()));
-            let Some(stage) = await_turn(&service, waiter.as_ref(), caller_left.as_mut()).await
-            else {
+            let waiter = waits.waiter(ticket);
+            waiter.inspect(|waiter| waiter.raise_age(waited.elapsed()));
+            let Some(may_wait) = await_turn(&service, waiter, caller_left.as_mut()).await else {
                 return;
             };
             attempts += u32::from(index > 0);
-            let stage = if attempts < ATTEMPTS_MAX { stage } else { WaitStage::Last };
 
             // After a pause of the process, the caller may have given up long ago.
             let is_overdue =
                 waited.elapsed() > Duration::from_nanos(max_wait.get() + DRAIN_POLL_INTERVAL.get());
             let current = service.loaded_arc();
             let layout = |index, loaded| self.item(index).handle(loaded).map(Handle::layout);
-            let is_stale =
-                (0..=index).any(|index| layout(index, &current) != layout(index, self.loaded()));
-            if is_overdue || is_stale {
-                self.restart_to_deny(index, Arc::clone(self.loaded()));
-            } else {
-                self.restart_last(stage, current);
+            let must_deny = is_overdue
+                || (0..=index).any(|index| layout(index, &current) != layout(index, self.loaded()));
+            let (loaded, now) =
+                (if must_deny { Arc::clone(self.loaded()) } else { current }, service.now().time);
+            self.restart(index, loaded);
+            waits.begin_attempt(&service, self, index, Some(ticket), bound, now);
+            if must_deny {
+                self.item_mut(index).deny_as_last_attempt();
+            } else if !may_wait || attempts >= ATTEMPTS_MAX {
+                self.item_mut(index).set_wait_stage(WaitStage::Last);
             }
-            let timeout = attempt_timeout(caller_timeout, waited.elapsed(), waiter.as_ref());
-            self.submission.caller_deadline = timeout.map(|left| service.now().time.after(left));
+            let timeout = attempt_timeout(caller_timeout, waited.elapsed(), waiter);
+            self.set_caller_deadline(timeout.map(|left| now.after(left)));
         };
-
-        if let Some(waiter) = waiter {
-            waiter.finish(self.item(index), self.loaded());
-        }
         self.wait_out_delay(&service, slot).await;
     }
 
@@ -196,38 +196,31 @@ impl RequestBatch {
         (has_waits && index == self.len() - 1).then_some(index)
     }
 
-    /// Prepares a last attempt that is denied without being applied, because its deadline has passed.
-    fn restart_to_deny(&mut self, index: usize, loaded: Arc<LoadedPolicy>) {
-        self.restart_last(WaitStage::Last, loaded);
-        self.item_mut(index).set_deadline(Timestamp::default());
-    }
-
     /// Acquires one slot for the whole batch, counted against each key whose bucket has a delay.
     fn try_acquire_slot(&mut self, service: &Arc<Service>) -> Option<ParkingGuard> {
-        let loaded = Arc::clone(self.loaded());
+        self.resolve_items();
         let mut waiter = Waiter { api: 0, keys: BTreeSet::new() };
-        for index in self.restarted_from..self.len() {
-            let Some(handle) =
-                self.item(index).handle(&loaded).filter(|handle| handle.limits().has_delays())
-            else {
+        for item in self.items().skip(self.restarted_from()) {
+            let handle = item.handle(self.loaded());
+            let Some(handle) = handle.filter(|handle| handle.limits().has_delays()) else {
                 continue;
             };
-            // Only the keys are needed here. The item is resolved again once its maximum delay is
-            // set, and any error is reported then.
-            let _ = self.resolve(index, &loaded, &mut Scratch::default(), &|| service.now());
             let delays = |charge: &&Charge| {
                 charge.effect == Effect::Enforce
                     && handle
                         .limit(charge.limit)
                         .is_some_and(|limit| limit.charging.delay.is_some())
             };
-            let charges = self.item(index).charges();
-            waiter.keys.extend(charges.iter().filter(delays).map(|charge| charge.key));
+            waiter.keys.extend(item.charges().iter().filter(delays).map(|charge| charge.key));
             waiter.api = handle.api_number();
         }
 
-        let is_acquired = service.try_acquire_parking_slot(&loaded.policy, &waiter);
+        let is_acquired = service.try_acquire_parking_slot(&self.loaded().policy, &waiter);
         is_acquired.then(|| ParkingGuard { service: Arc::clone(service), waiter })
+    }
+
+    fn set_max_delay(&mut self, max_delay: Nanos) {
+        (0..self.len()).for_each(|index| self.item_mut(index).set_max_delay(max_delay));
     }
 
     /// Fails the delayed requests and removes them from the bill. Returns their permits, which the
@@ -268,20 +261,19 @@ impl RequestBatch {
             && max_wait != Nanos::ZERO
             && !service.is_draining()
             && (0..self.len()).any(|index| self.handle(index).is_some_and(delays));
+        if delayed_by == DelayedBy::Node {
+            self.set_max_delay(if may_park { max_wait } else { Nanos::ZERO });
+        }
         let slot = if may_park { self.try_acquire_slot(service) } else { None };
         let lacks_slot = may_park && slot.is_none();
-        if delayed_by == DelayedBy::Node {
-            for index in 0..self.len() {
-                self.item_mut(index).set_max_delay(if slot.is_some() {
-                    max_wait
-                } else {
-                    Nanos::ZERO
-                });
-            }
+        if lacks_slot {
+            let (first, loaded) = (self.restarted_from(), Arc::clone(self.loaded()));
+            self.restart(first, loaded);
+            self.set_max_delay(Nanos::ZERO);
         }
         self.decide().await;
 
-        for item in self.items().filter(|item| item.next_attempt().is_none()) {
+        for item in self.items().filter(|item| !item.has_provisional_denial()) {
             let ItemOutcome::Decided { decision, limits, .. } = item.outcome() else { continue };
             let limit =
                 decision.binding.and_then(|at| limits.get(at)).zip(item.handle(self.loaded()));
@@ -346,13 +338,13 @@ fn attempt_timeout(
     for_caller.into_iter().chain(for_wait).min().map(Nanos::new)
 }
 
-/// Waits until a check should make its next attempt, and returns that attempt's stage. Returns `None` if
-/// the caller leaves first.
+/// Waits until a check should make its next attempt, and returns whether the check may wait again
+/// afterwards. Returns `None` if the caller leaves first.
 async fn await_turn(
     service: &Service,
     waiter: Option<&PermitWaiter>,
     mut caller_left: Pin<&mut impl Future<Output = ()>>,
-) -> Option<WaitStage> {
+) -> Option<bool> {
     while let Some(waiter) = waiter.filter(|_| !service.is_draining()) {
         let mut ready = pin!(waiter.ready(Duration::from_nanos(DRAIN_POLL_INTERVAL.get())));
         let is_ready = poll_fn(|context| match caller_left.as_mut().poll(context) {
@@ -360,10 +352,10 @@ async fn await_turn(
             Poll::Pending => ready.as_mut().poll(context).map(Some),
         });
         if is_ready.await? {
-            return Some(waiter.stage());
+            return Some(true);
         }
     }
-    Some(WaitStage::Last)
+    Some(false)
 }
 
 /// Who waits out the delay of a bucket.

@@ -85,7 +85,7 @@ impl<'a> PermitQueue<'a> {
     }
 
     /// Returns the ticket for a check that arrives at `now`.
-    pub fn issue_ticket(self, now: Timestamp) -> Ticket {
+    pub(super) fn issue_ticket(self, now: Timestamp) -> Ticket {
         let unique = now.as_nanos()..now.after(TICKET_LEAD_MAX).as_nanos();
         let next = |last: u64| if unique.contains(&last) { last + 1 } else { unique.start };
         let last_ticket = &self.state().last_ticket;
@@ -219,7 +219,7 @@ impl Drop for Scanner {
 }
 
 /// A check's place in the queue. Dropping it removes the check.
-pub struct PermitWaiter {
+pub(super) struct PermitWaiter {
     place: Place,
 }
 
@@ -253,7 +253,7 @@ impl PermitWaiter {
     /// The whole wait takes at most `max_wait`, and at most the `delay` of the limits that denied it.
     ///
     /// Returns `None` if the check cannot wait. Its next attempt must then be the last.
-    pub fn enqueue(
+    pub(super) fn enqueue(
         service: &Arc<Service>,
         previous: Option<Self>,
         item: ItemView<'_>,
@@ -309,23 +309,23 @@ impl PermitWaiter {
     }
 
     /// Returns the ticket, which differs from the item's if that was in use or in the future.
-    pub fn ticket(&self) -> Ticket {
+    pub(super) fn ticket(&self) -> Ticket {
         self.place.ticket
     }
 
     /// Returns `false` if the waiter has lapsed.
-    pub fn is_queued(&self) -> bool {
+    pub(super) fn is_queued(&self) -> bool {
         self.place.with_entry(|_| ()).is_some()
     }
 
     /// Makes the waiter lapse after `duration`, unless this is called again.
-    pub fn renew(&self, duration: Duration) {
+    pub(super) fn renew(&self, duration: Duration) {
         self.place.with_entry(|entry| entry.lapses_at = Some(entry.age.elapsed() + duration));
     }
 
     /// Returns a future that yields `true` when the check should make its next attempt, or `false` after
     /// `longest`.
-    pub fn ready(&self, longest: Duration) -> impl Future<Output = bool> + Send + use<> {
+    pub(super) fn ready(&self, longest: Duration) -> impl Future<Output = bool> + Send + use<> {
         let (place, held) = (self.place.clone(), Stopwatch::start());
         let time_left = |entry: &mut Entry| {
             (!entry.is_ready).then(|| entry.ends_at.saturating_sub(entry.age.elapsed()))
@@ -356,7 +356,7 @@ impl PermitWaiter {
     }
 
     /// Returns the stage of an attempt that is made now.
-    pub fn stage(&self) -> WaitStage {
+    pub(super) fn stage(&self) -> WaitStage {
         let stage = self.place.with_entry(|entry| match entry.has_turn {
             _ if entry.ends_at <= entry.age.elapsed() => WaitStage::Last,
             true => WaitStage::Turn,
@@ -366,7 +366,7 @@ impl PermitWaiter {
     }
 
     /// Removes the check, whose last attempt was `item`.
-    pub fn finish(self, item: ItemView<'_>, loaded: &LoadedPolicy) {
+    pub(super) fn finish(self, item: ItemView<'_>, loaded: &LoadedPolicy) {
         self.place.leave(|_| match item.outcome() {
             ItemOutcome::Decided { decision, .. } if decision.verdict == Verdict::Allow => {
                 WaitOutcome::Allowed

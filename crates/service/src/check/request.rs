@@ -37,18 +37,15 @@ mod wait_stage;
 mod waiting;
 
 use core::ops::{Deref, Range};
-use core::pin::Pin;
 use std::sync::Arc;
 
-use tokio::time::Sleep;
 use tollkeeper_engine::batch::{self, Command, CommandBatch, Operands, Outcomes};
 use tollkeeper_engine::charge::{Amend, Charge};
-use tollkeeper_engine::decision::{Reading, Refusal};
+use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::kinds::CounterStorage;
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::reservation::{METERS_MAX, Step};
 use tollkeeper_engine::session::RequestId;
-use tollkeeper_engine::shares::FlushWait;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::table::{DecisionClock, Pinned};
 use tollkeeper_engine::time::{Nanos, Now, Timestamp};
@@ -71,7 +68,7 @@ pub(super) use no_capacity::RefusedItem;
 pub use outcome::{ItemOutcome, LogPosition, PartOutcome};
 pub use request_rate::RequestRate;
 pub use resolve::ServiceView;
-pub use wait_stage::{NextAttempt, WaitStage};
+pub(super) use wait_stage::{NextAttempt, WaitStage};
 pub use waiting::Ticket;
 
 /// A callback that lends the request behind the charge at a given index to a visitor.
@@ -96,7 +93,13 @@ pub struct Requests {
     steps: Vec<Step>,
     /// The engine's outcomes, in the order in which the items were applied.
     outcomes: Outcomes,
-    pub(super) submission: Submission,
+    /// Which outcomes came from the log.
+    applied: Vec<AppliedBatchRange>,
+    has_share_decisions: bool,
+    /// The earliest timeout among the callers that want a response in time, even without the log.
+    caller_deadline: Option<Timestamp>,
+    /// How long that caller could wait for the log when the items were submitted.
+    log_wait_max: Option<Nanos>,
     changes: CounterChanges,
     /// The time that calendar windows and overrides are resolved at, read on first use.
     calendar_time: Option<Now>,
@@ -106,59 +109,9 @@ pub struct Requests {
     /// The index and the ticket of each check that may wait for a permit, in ascending order.
     tickets: Vec<(usize, Ticket)>,
     /// The items before this index were finished by an earlier attempt.
-    pub(super) restarted_from: usize,
-}
-
-/// The state of submitting the items to the log.
-#[derive(Default)]
-pub(super) struct Submission {
-    applied: Vec<AppliedBatchRange>,
-    /// The last command batch, whose buffers are reused.
-    pub(super) batch: CommandBatch,
-    /// Whether some items need another command batch, for example after another item's deadline
-    /// passed, after a limit was full, or to wait for share holders.
-    pub(super) has_more: bool,
-    /// Whether any item was decided from a quota share.
-    pub(super) has_share_decisions: bool,
-    /// Whether the last command batch, or one that must follow it, may have commands other than
-    /// checks.
-    pub(super) has_other_commands: bool,
-    /// Whether the connection had such commands in the log when these requests were read.
-    pub(super) follows_other_commands: bool,
-    /// The flush of quota shares that the next command batch waits for.
-    pub(super) flush_wait: Option<FlushWait>,
-    /// Scratch space for a check that is decided without the log.
-    pub(super) readings: Vec<Reading>,
-    /// The earliest timeout among the callers that want a response in time, even without the log.
-    pub(super) caller_deadline: Option<Timestamp>,
-    /// How long that caller could wait for the log when the items were submitted.
-    pub(super) log_wait_max: Option<Nanos>,
-    /// Ends the wait for the log. Kept because resetting a timer is cheaper than creating one.
-    pub(super) timer: Option<Pin<Box<Sleep>>>,
-}
-
-impl Submission {
-    /// Prepares to build a command batch, and lends out an empty batch and the scratch space for
-    /// readings.
-    #[inline(always)]
-    pub(super) fn begin_batch(&mut self) -> (CommandBatch, Vec<Reading>) {
-        self.has_more = false;
-        self.batch.clear();
-        (core::mem::take(&mut self.batch), core::mem::take(&mut self.readings))
-    }
-
-    /// Takes back what [`Self::begin_batch`] has lent out.
-    #[inline(always)]
-    pub(super) fn end_batch(
-        &mut self,
-        batch: CommandBatch,
-        readings: Vec<Reading>,
-        has_other_commands: bool,
-    ) {
-        self.batch = batch;
-        self.readings = readings;
-        self.has_other_commands = has_other_commands || self.has_more;
-    }
+    restarted_from: usize,
+    /// The items before this index are resolved.
+    resolved_len: usize,
 }
 
 /// The state needed to audit and persist operators' changes to counters.
@@ -198,25 +151,24 @@ impl Deref for ItemView<'_> {
 impl Requests {
     /// Removes all items, and keeps the buffers.
     #[inline(always)]
-    pub fn clear(&mut self) {
+    pub(super) fn clear(&mut self) {
         self.items.clear();
         self.inputs.clear();
         self.charges.clear();
         self.limits.clear();
         self.outcomes.clear();
-        self.submission.applied.clear();
-        self.submission.has_share_decisions = false;
+        self.applied.clear();
+        self.has_share_decisions = false;
         self.steps.clear();
         self.changes.before.clear();
         self.fallback_charges.clear();
         self.api_restrictions.clear();
         self.tickets.clear();
-        self.restarted_from = 0;
-        self.submission.caller_deadline = None;
+        (self.restarted_from, self.resolved_len) = (0, 0);
+        self.caller_deadline = None;
         self.calendar_time = None;
         self.changes.pending_save = None;
         self.changes.author = None;
-        self.submission.flush_wait = None;
     }
 
     /// Returns whether the buffers are small enough to keep.
@@ -231,7 +183,18 @@ impl Requests {
 
     /// Returns whether the log or a quota share may already have charged an item.
     pub(super) fn may_have_charged(&self) -> bool {
-        !self.submission.applied.is_empty() || self.submission.has_share_decisions
+        !self.applied.is_empty() || self.has_share_decisions
+    }
+
+    /// Returns whether any item was decided from a quota share.
+    #[inline]
+    pub fn has_share_decisions(&self) -> bool {
+        self.has_share_decisions
+    }
+
+    /// Returns the index of the first item of the current attempt.
+    pub(super) fn restarted_from(&self) -> usize {
+        self.restarted_from
     }
 
     #[inline]
@@ -278,14 +241,35 @@ impl Requests {
     /// late.
     #[inline]
     pub fn respond_before(&mut self, deadline: Timestamp) {
-        self.submission.caller_deadline =
-            Some(self.submission.caller_deadline.map_or(deadline, |known| known.min(deadline)));
+        self.caller_deadline =
+            Some(self.caller_deadline.map_or(deadline, |known| known.min(deadline)));
+    }
+
+    pub(super) fn caller_deadline(&self) -> Option<Timestamp> {
+        self.caller_deadline
+    }
+
+    /// Replaces the deadline of [`Self::respond_before`], for another attempt.
+    pub(super) fn set_caller_deadline(&mut self, deadline: Option<Timestamp>) {
+        self.caller_deadline = deadline;
+    }
+
+    /// Returns how long the items can wait for the log from `now`, if a caller has a deadline.
+    pub(super) fn begin_log_wait(&mut self, now: Timestamp) -> Option<Nanos> {
+        // Reserve a quarter of the caller's time for timer delay and for sending the response.
+        self.log_wait_max = self.caller_deadline.map(|at| Nanos::new(at.since(now).get() / 4 * 3));
+        self.log_wait_max
+    }
+
+    /// Returns the last result of [`Self::begin_log_wait`].
+    pub(super) fn log_wait_max(&self) -> Option<Nanos> {
+        self.log_wait_max
     }
 
     /// Returns whether the items may be reordered with the connection's earlier and later items.
     ///
     /// This holds for checks that may be decided from quota shares, or that charge no counter.
-    pub fn may_reorder(&self, state: &State) -> bool {
+    pub(super) fn may_reorder(&self, state: &State) -> bool {
         state.has_outstanding_shares()
             && !self.is_empty()
             && self.items().all(|item| is_order_independent(item, state))
@@ -294,7 +278,7 @@ impl Requests {
     /// Returns whether a report, adjustment or set may have to wait for share holders to flush. It is
     /// then submitted again, so later requests must not be in the log yet.
     #[inline]
-    pub fn may_wait_for_shares(&self, state: &State) -> bool {
+    pub(super) fn may_wait_for_shares(&self, state: &State) -> bool {
         state.has_outstanding_shares()
             && self.items.iter().any(|item| {
                 matches!(item.operation, Operation::Amend { .. } | Operation::AmendInline(..))
@@ -303,7 +287,7 @@ impl Requests {
     }
 
     /// Returns whether any item is a peek, which reads the table when its response is written.
-    pub fn has_peeks(&self) -> bool {
+    pub(super) fn has_peeks(&self) -> bool {
         self.items.iter().any(|item| {
             matches!(
                 item.operation,
@@ -316,6 +300,7 @@ impl Requests {
     /// Removes the item at `index`, which must be the last one.
     pub fn remove_last(&mut self, index: usize) {
         self.items.truncate(index);
+        self.resolved_len = self.resolved_len.min(index);
         self.tickets.retain(|(other, _)| *other < index);
     }
 
@@ -493,7 +478,6 @@ impl Requests {
         // The all-zero permit id belongs to no limit, so releasing it changes nothing.
         batch.push(Command::Release(PermitId([0; 16])), Operands::default());
         self.api_restrictions.probing = Some(index);
-        self.submission.has_more = true;
     }
 
     /// Returns the probing item to `New` if its no-op was applied.

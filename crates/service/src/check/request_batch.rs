@@ -1,8 +1,7 @@
-//! An async interface to the request pipeline, for the HTTP, Envoy and Redis frontends.
+//! An async interface to a [`BatchDriver`], for the HTTP, Envoy and Redis frontends.
 //!
 //! A frontend adds requests to a [`RequestBatch`], awaits [`RequestBatch::decide`] and reads the
-//! outcomes. The binary frontend polls its own connections, so it uses [`Requests`], [`Decider`]
-//! and [`RequestPipeline`] directly.
+//! outcomes.
 
 use std::future::poll_fn;
 use std::net::IpAddr;
@@ -17,16 +16,14 @@ use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_policy::{Handle, Principals, RenderedReply};
 
 use crate::observe::tail::Caller;
-use crate::{
-    DISCONNECTED_EARLY, LoadedPolicy, RawIdempotencyKey, Service, TokenValidity, UnservedCause,
-};
+use crate::{DISCONNECTED_EARLY, RawIdempotencyKey, Service, TokenValidity, UnservedCause};
 
+use super::batch_driver::BatchDriver;
 use super::decide::Decider;
-use super::denial_shortcut::RecentDenials;
-use super::pipeline::RequestPipeline;
-use super::request::{PartOutcome, Requests, WaitStage};
+use super::denial_shortcut::{EarlierReads, RecentDenials};
+use super::request::PartOutcome;
 
-/// How many empty [`Requests`] a thread keeps for reuse. In a cluster, each of its connections may
+/// How many idle batches a thread keeps for reuse. In a cluster, each of its connections may
 /// have a batch waiting.
 const SPARE_MAX: usize = 64;
 
@@ -39,8 +36,8 @@ struct Inner {
     clock: LocalClock,
     /// Covers all connections of the thread.
     recent_denials: RecentDenials,
-    #[expect(clippy::vec_box, reason = "batches take them, and move several times")]
-    spare: Vec<Box<Requests>>,
+    #[expect(clippy::vec_box, reason = "futures take them, and move several times")]
+    spare: Vec<Box<BatchDriver>>,
 }
 
 impl SharedDecider {
@@ -110,43 +107,45 @@ impl SharedDecider {
     }
 }
 
-/// The [`Requests`] of one read, all under the same policy. Their handles must come from
-/// [`RequestBatch::loaded`].
+/// The requests of one read, all under the same policy. Their handles must come from
+/// [`Batch::loaded`](crate::Batch::loaded).
 pub struct RequestBatch {
     decider: Arc<SharedDecider>,
-    pipeline: RequestPipeline,
+    caller: Caller,
     /// `None` only during drop.
-    requests: Option<Box<Requests>>,
+    driver: Option<Box<BatchDriver>>,
 }
 
 impl Deref for RequestBatch {
-    type Target = Requests;
+    type Target = BatchDriver;
 
     #[inline]
-    fn deref(&self) -> &Requests {
-        self.requests.as_deref().expect("the batch is not being dropped")
+    fn deref(&self) -> &BatchDriver {
+        self.driver.as_deref().expect("the batch is not being dropped")
     }
 }
 
 impl DerefMut for RequestBatch {
     #[inline]
-    fn deref_mut(&mut self) -> &mut Requests {
-        self.requests.get_or_insert_default()
+    fn deref_mut(&mut self) -> &mut BatchDriver {
+        self.driver.get_or_insert_default()
     }
 }
 
 impl Drop for RequestBatch {
     fn drop(&mut self) {
-        let Some(mut requests) = self.requests.take() else { return };
-        let Inner { decider, spare, .. } = &mut *self.decider.lock();
+        let Some(mut driver) = self.driver.take() else { return };
         // The HTTP library drops a request whose client has disconnected.
-        if self.pipeline.awaits_decision() {
+        let has_lost_decision = driver.awaits_decision();
+        driver.end();
+
+        let Inner { decider, spare, .. } = &mut *self.decider.lock();
+        if has_lost_decision {
             let port = decider.service.connections(decider.cells.protocol());
             port.unserved.record(UnservedCause::CallerGone, None, &DISCONNECTED_EARLY);
         }
-        if requests.is_reusable() && spare.len() < SPARE_MAX {
-            requests.clear();
-            spare.push(requests);
+        if driver.is_reusable() && spare.len() < SPARE_MAX {
+            spare.push(driver);
         }
     }
 }
@@ -170,20 +169,10 @@ impl RequestBatch {
     #[inline]
     fn with_caller(decider: &Arc<SharedDecider>, caller: impl FnOnce(Protocol) -> Caller) -> Self {
         let mut inner = decider.lock();
-        let mut pipeline = RequestPipeline::new(&inner.decider.service, Timestamp::default());
-        pipeline.caller = Some(caller(inner.decider.cells.protocol()));
-        let requests = Some(inner.spare.pop().unwrap_or_default());
-        Self { decider: Arc::clone(decider), pipeline, requests }
-    }
-
-    pub fn loaded(&self) -> &Arc<LoadedPolicy> {
-        &self.pipeline.loaded
-    }
-
-    /// Makes the last item, a check with a provisional denial, its next attempt under `loaded`.
-    pub(super) fn restart_last(&mut self, stage: WaitStage, loaded: Arc<LoadedPolicy>) {
-        self.pipeline.loaded = loaded;
-        self.deref_mut().restart_last(stage);
+        let mut driver = inner.spare.pop().unwrap_or_default();
+        driver.begin(inner.decider.service.policy.load_full());
+        let caller = caller(inner.decider.cells.protocol());
+        Self { decider: Arc::clone(decider), caller, driver: Some(driver) }
     }
 
     /// Returns an empty batch with the same decider.
@@ -201,36 +190,39 @@ impl RequestBatch {
         self.service().idempotency().set_key(self, index, handle, key);
     }
 
+    /// Resolves the items, for a caller that needs their charges before [`Self::decide`].
+    pub(super) fn resolve_items(&mut self) {
+        self.driver.get_or_insert_default().resolve(&mut self.decider.lock().decider);
+    }
+
     /// Resolves all items and decides them in order, as of the same time. Waits for the log or the
     /// disk if necessary.
     pub async fn decide(&mut self) {
-        let Self { decider: shared, pipeline, requests } = self;
-        let requests = &mut **requests.get_or_insert_default();
-        let waits = {
+        let Self { decider: shared, caller, driver } = self;
+        let driver = &mut **driver.get_or_insert_default();
+        let read_at = {
             let Inner { decider, clock, recent_denials, .. } = &mut *shared.lock();
-            begin(decider, pipeline, requests, recent_denials, &mut clock.decision_clock())
+            submit(driver, *caller, decider, recent_denials, &mut clock.decision_clock())
         };
 
-        if waits {
-            poll_fn(|context| pipeline.poll_log(requests, context)).await;
+        if driver.is_in_log() {
+            poll_fn(|context| driver.poll(context)).await;
             let Inner { decider, clock, recent_denials, .. } = &mut *shared.lock();
-            finish(decider, pipeline, requests, &mut clock.decision_clock());
-            recent_denials.record(requests);
+            finish(driver, *caller, read_at, decider, recent_denials, &mut clock.decision_clock());
         }
 
-        if let Some(save) = requests.take_pending_save()
+        if let Some(save) = driver.take_pending_save()
             && let Err(not_saved) = save.await
         {
-            requests.fail_unsaved_sets(not_saved);
+            driver.fail_unsaved_sets(not_saved);
         }
     }
 
     /// Decides all items by `clock`, on a standalone node.
     #[cfg(any(test, feature = "testing"))]
     pub fn decide_at<F: FnMut() -> Now>(&mut self, clock: &mut DecisionClock<F>) {
-        let requests = self.requests.get_or_insert_default();
         let Inner { decider, recent_denials, .. } = &mut *self.decider.lock();
-        begin(decider, &mut self.pipeline, requests, recent_denials, clock);
+        submit(self.driver.get_or_insert_default(), self.caller, decider, recent_denials, clock);
     }
 
     pub fn part(&self, index: usize, part: usize) -> PartOutcome<'_> {
@@ -246,54 +238,43 @@ impl RequestBatch {
     }
 }
 
-/// Resolves and submits the items. Returns `true` if they wait for the log, and otherwise finishes
-/// them.
-fn begin<F: FnMut() -> Now>(
+/// Submits the items, and finishes them unless they wait for the log. Returns the time at the start.
+fn submit<F: FnMut() -> Now>(
+    driver: &mut BatchDriver,
+    caller: Caller,
     decider: &mut Decider,
-    pipeline: &mut RequestPipeline,
-    requests: &mut Requests,
     recent_denials: &mut RecentDenials,
     clock: &mut DecisionClock<F>,
-) -> bool {
-    pipeline.read_at = clock.now().time;
-    for index in requests.restarted_from..requests.len() {
-        // An error is stored in the item.
-        let _ = decider.resolve(requests, index, &pipeline.loaded);
-    }
-    decider.keep_waiters_in_order(requests, &pipeline.loaded);
-
+) -> Timestamp {
+    let read_at = clock.now().time;
     if let Some(within) = decider.service.check.local.decision_timeout.get()
         && matches!(decider.cells.protocol(), Protocol::Http | Protocol::Resp)
-        && requests.items().any(|item| item.has_fallback())
+        && driver.items().any(|item| item.has_fallback())
     {
         // Fallback begins three quarters of the way to the deadline, so a deadline at four thirds
         // of `within` yields a response after `within`.
-        requests.respond_before(pipeline.read_at.after(Nanos::new(within.get() / 3 * 4)));
+        driver.respond_before(read_at.after(Nanos::new(within.get() / 3 * 4)));
     }
 
-    let waits = pipeline.submit(&decider.service, requests, [].iter(), *recent_denials, clock);
-    if !waits {
-        finish(decider, pipeline, requests, clock);
-        if decider.service.is_in_cluster() {
-            recent_denials.record(requests);
-        }
+    driver.submit(decider, EarlierReads::after(*recent_denials), clock);
+    if !driver.is_in_log() {
+        finish(driver, caller, read_at, decider, recent_denials, clock);
     }
-    waits
+    read_at
 }
 
 fn finish<F: FnMut() -> Now>(
+    driver: &mut BatchDriver,
+    caller: Caller,
+    read_at: Timestamp,
     decider: &mut Decider,
-    pipeline: &RequestPipeline,
-    requests: &mut Requests,
+    recent_denials: &mut RecentDenials,
     clock: &mut DecisionClock<F>,
 ) {
-    pipeline.finish(decider, clock, requests.len(), |decider, view, clock| {
-        decider.decide(requests, 0..requests.len(), view, clock);
-        decider.end_batch();
-        if decider.service.tail().is_watched() {
-            decider.tail_requests(pipeline.caller, requests, view.loaded);
-        }
-    });
+    let table = decider.service.state.table();
+    driver.finish(decider, &table.pin(), clock, || caller);
+    recent_denials.record(driver, &decider.service);
+    decider.cells.record_duration(clock.refresh().time.since(read_at).get(), driver.len() as u64);
 }
 
 #[cfg(test)]

@@ -27,20 +27,14 @@ impl Decider {
     /// Shows the finished `requests` to all watchers. Call this once, if the node
     /// [is watched](Tail::is_watched).
     #[cold]
-    pub fn tail_requests(
-        &self,
-        caller: Option<Caller>,
-        requests: &Requests,
-        loaded: &LoadedPolicy,
-    ) {
+    pub(super) fn tail_requests(&self, caller: Caller, requests: &Requests, loaded: &LoadedPolicy) {
         let protocol = self.cells.protocol();
-        let caller = caller.unwrap_or(Caller::internal(protocol));
         let tail = self.service.tail();
         tail.for_each_watcher(&mut |sender| {
             let selection = &sender.watcher.selection;
             let mut last_handle: Option<&Handle> = None;
             let mut required = None;
-            for item in requests.items().skip(requests.restarted_from) {
+            for item in requests.items().skip(requests.restarted_from()) {
                 // A filter usually rejects most checks, and a comparison of bytes is cheapest.
                 if let (Operation::Check { .. }, Some(handle)) =
                     (item.operation(), item.handle(loaded))

@@ -19,7 +19,7 @@ use tollkeeper_engine::key::Key;
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_service::Service;
 
-use crate::wait_frontends::{Check, Frontend};
+use crate::wait_calls::{Check, Frontend};
 
 /// What a caller was told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,8 +7,8 @@ use crate::clock::TICK_NANOS;
 use crate::faults::{Fault, PlannedFault, outage_plan};
 use crate::limits::LEASE;
 use crate::random::seed_thread;
+use crate::wait_calls::{Check, Frontend, STEADY_POLICY};
 use crate::wait_clients::WaitClients;
-use crate::wait_frontends::{Check, Frontend, STEADY_POLICY};
 
 use super::{FAULTS_FROM, FAULTS_UNTIL, World};
 

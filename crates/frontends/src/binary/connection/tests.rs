@@ -96,7 +96,7 @@ impl Pair {
         let parsed = || service.cells().sum(|worker| &worker.requests);
         let before = parsed();
         while parsed() == before
-            && (self.connection.pending_reads.is_empty() || self.connection.can_read_more())
+            && (self.connection.session.backlog().is_empty() || self.connection.can_read_more())
         {
             self.poll_once().await;
         }

@@ -31,7 +31,7 @@ const NO_CREDENTIAL: u8 = 0;
 
 impl Session {
     /// Appends GOAWAY and rejects further requests. Closes a session that has not sent HELLO.
-    pub fn begin_drain(&mut self, grace_millis: u32, out: &mut Vec<u8>) {
+    pub(crate) fn begin_drain(&mut self, grace_millis: u32, out: &mut Vec<u8>) {
         match self.state {
             SessionState::Open => {
                 self.end_waits(out);

@@ -1,8 +1,7 @@
 //! The first pass: decodes and authorizes each frame, and adds its request or its reply to a
 //! [`ReplyQueue`].
 //!
-//! A request names a [`Handle`] of the policy by number. Each request is then *resolved*, which
-//! means finding the counters that it affects.
+//! A request names a [`Handle`] of the policy by number.
 
 use core::hint::cold_path;
 
@@ -20,7 +19,7 @@ use tollkeeper_protocol::usage::{Usage, UsageAnswer};
 use tollkeeper_protocol::wait::{Ticket, Wait};
 use tollkeeper_protocol::{Envelope, Flags, Frame, Message, Op, RequestId};
 use tollkeeper_service::{
-    Attempt, BadChargeTime, Intent, Item, LoadedPolicy, Requests, UnservedCause,
+    Attempt, BadChargeTime, Intent, Item, LoadedPolicy, Requests, UnservedCause, WaitBound,
 };
 
 use crate::Client;
@@ -163,8 +162,6 @@ impl Session {
         self.add_request(queue, context, call, &message, &request, waiting)?;
         if let Some(refund) = refund {
             queue.requests.item_mut(at).set_amend(refund);
-            // A failure is recorded in the item.
-            let _ = context.decider.resolve(&mut queue.requests, at, context.view.loaded);
         }
 
         if !request_id.is_empty()
@@ -348,9 +345,10 @@ impl Session {
         if is_attempt && let Some(waits) = &self.permit_waits {
             cold_path();
             let resumed = if let Waiting::Resumed(ticket) = waiting { Some(ticket) } else { None };
+            let resumed = resumed.map(|ticket| tollkeeper_service::Ticket(ticket.0));
             let (service, now) = (&context.decider.service, context.clock.now().time);
-            let (stage, ticket) = waits.begin_attempt(service, resumed, self.retry_timeout, now);
-            queue.requests.set_wait_stage(at, stage, ticket);
+            let bound = WaitBound::Remote { timeout: self.retry_timeout };
+            waits.checks.begin_attempt(service, &mut queue.requests, at, resumed, bound, now);
             // A stalled attempt must not take a permit long after its client has moved on.
             timeout = timeout.or(self.retry_timeout.map(Nanos::get));
         }
@@ -401,8 +399,7 @@ impl Session {
         self.enqueue(queue, context, call_id, message, at, options)
     }
 
-    /// Queues the reply to the request that was just added at the index `at`. Resolves the request,
-    /// unless it is a check that can wait for the others.
+    /// Queues the reply to the request that was just added at the index `at`.
     #[inline(always)]
     fn enqueue<F: FnMut() -> Now>(
         &mut self,
@@ -425,25 +422,41 @@ impl Session {
             requests.respond_before(time);
         }
 
-        // Most checks are resolved together, after the last frame. A request that fails to resolve
-        // already has its outcome, and gets no permit.
-        let is_deferred = matches!(message.op, Op::CHECK | Op::PEEK) && !tied;
-        if !is_deferred
-            && context.decider.resolve(requests, at, context.view.loaded).is_ok()
-            && tied
-        {
-            cold_path();
-            if let Err(error) = self.ensure_tied_capacity(queue.tied_count, context) {
-                queue.requests.remove_last(at);
-                return Err(error);
-            }
-            queue.tied_count += 1;
-            queue.requests.item_mut(at).tie_to_connection();
+        if tied {
+            self.tie_permit(queue, context, at)?;
         }
 
         let source =
             ReplySource::Request { index: at as u32, form, no_reply: !message.wants_reply() };
         queue.replies.push(QueuedReply { call_id, source, op: message.op });
+        Ok(())
+    }
+
+    /// Ties the permit of the last request, which is at the index `at`, to the connection. Removes the
+    /// request if the connection has too many.
+    #[inline(never)]
+    fn tie_permit<F: FnMut() -> Now>(
+        &mut self,
+        queue: &mut ReplyQueue,
+        context: &mut SessionContext<'_, F>,
+        at: usize,
+    ) -> Result<(), RequestError> {
+        queue.requests.resolve(context.decider);
+        if queue.requests.item(at).is_invalid() {
+            return Ok(());
+        }
+
+        let queued = queue.tied_count + self.backlog.tied_count();
+        if self.tied_permits.len() + queued >= TIED_PERMITS_MAX {
+            let now = context.clock.now();
+            self.tied_permits.retain(|tied| context.view.pinned.has_permit(tied.permit, now));
+        }
+        if self.tied_permits.len() + queued >= TIED_PERMITS_MAX {
+            queue.requests.remove_last(at);
+            return Err(RequestError::TooManyTiedPermits);
+        }
+        queue.tied_count += 1;
+        queue.requests.item_mut(at).tie_to_connection();
         Ok(())
     }
 
@@ -477,23 +490,6 @@ impl Session {
             None => return None,
         }
         Some(deadline)
-    }
-
-    /// Checks that one more permit can be tied to the connection, besides `queued` undecided ones.
-    /// At the maximum, first forgets permits that no longer exist.
-    fn ensure_tied_capacity<F: FnMut() -> Now>(
-        &mut self,
-        queued: usize,
-        context: &SessionContext<'_, F>,
-    ) -> Result<(), RequestError> {
-        let queued = queued + self.tied_in_flight;
-        if self.tied_permits.len() + queued >= TIED_PERMITS_MAX {
-            let now = context.clock.now();
-            self.tied_permits
-                .retain(|tied_permits| context.view.pinned.has_permit(tied_permits.permit, now));
-        }
-        let has_capacity = self.tied_permits.len() + queued < TIED_PERMITS_MAX;
-        if has_capacity { Ok(()) } else { Err(RequestError::TooManyTiedPermits) }
     }
 }
 

@@ -1,16 +1,18 @@
 //! The queue that carries requests from the parsing pass to the replying pass.
 
+use std::sync::Arc;
+
 use tollkeeper_engine::time::Timestamp;
 use tollkeeper_protocol::Op;
 use tollkeeper_protocol::request::Form;
-use tollkeeper_service::Requests;
+use tollkeeper_service::{BatchDriver, LoadedPolicy};
 
 use super::error::RequestError;
 
 /// The requests of one read, and the replies to write for them in order.
 #[derive(Default)]
-pub struct ReplyQueue {
-    pub requests: Requests,
+pub(crate) struct ReplyQueue {
+    pub(crate) requests: BatchDriver,
     pub(super) replies: Vec<QueuedReply>,
     pub(super) errors: Vec<RequestError>,
     /// Replies that were encoded during parsing, concatenated.
@@ -50,9 +52,10 @@ pub(super) enum ReplySource {
 }
 
 impl ReplyQueue {
-    #[inline(always)]
-    pub fn clear(&mut self) {
-        self.requests.clear();
+    /// Empties the queue for requests under `loaded`.
+    #[inline]
+    pub(super) fn begin(&mut self, loaded: Arc<LoadedPolicy>) {
+        self.requests.begin(loaded);
         self.replies.clear();
         self.errors.clear();
         self.encoded.clear();
@@ -78,23 +81,22 @@ impl ReplyQueue {
     }
 
     /// Returns whether any reply is a decision, as opposed to a pong or an acknowledgement.
-    pub fn has_checks(&self) -> bool {
+    pub(crate) fn has_checks(&self) -> bool {
         self.replies.iter().any(|reply| match reply.source {
             ReplySource::Request { index, .. } => self.requests.item(index as usize).is_check(),
             _ => false,
         })
     }
 
-    /// Returns whether the replies must be written after those of earlier reads. A peek must see the
-    /// earlier charges, and clients rely on a pong to follow their earlier requests.
-    #[inline]
-    pub fn depends_on_earlier_reads(&self) -> bool {
-        !self.encoded.is_empty() || !self.errors.is_empty() || self.requests.has_peeks()
+    /// Returns whether a reply must follow those of earlier reads, although its request does not reach the
+    /// service. Clients rely on a pong to follow their earlier requests.
+    pub(super) fn has_ordered_replies(&self) -> bool {
+        !self.encoded.is_empty() || !self.errors.is_empty()
     }
 
     /// Counts the checks whose deadlines have passed.
     #[cold]
-    pub fn overdue_checks(&self, now: Timestamp) -> usize {
+    pub(crate) fn overdue_checks(&self, now: Timestamp) -> usize {
         let indexes = self.replies.iter().filter_map(|reply| match reply.source {
             ReplySource::Request { index, .. } => Some(index as usize),
             _ => None,

@@ -7,7 +7,6 @@ use tollkeeper_engine::reservation::Receipt;
 use tollkeeper_engine::session;
 use tollkeeper_engine::time::{Nanos, Now};
 use tollkeeper_policy::{self as policy, ResolveError};
-use tollkeeper_protocol::Envelope;
 use tollkeeper_protocol::request::Form;
 use tollkeeper_protocol::reservation::FollowUpAnswer;
 use tollkeeper_protocol::response::{
@@ -16,7 +15,9 @@ use tollkeeper_protocol::response::{
 };
 use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::trailer::AnswerTrailer;
-use tollkeeper_service::{CheckError, ItemOutcome, ItemView, LogPosition, Requests};
+use tollkeeper_protocol::wait::Ticket;
+use tollkeeper_protocol::{Envelope, Flags};
+use tollkeeper_service::{CheckError, ItemOutcome, ItemView, LogPosition, Requests, WaitBound};
 
 use crate::binary::convert;
 use crate::effects::TrailerFields;
@@ -24,6 +25,7 @@ use crate::effects::TrailerFields;
 use super::answer::CheckAnswer;
 use super::error::{RequestError, encode_error};
 use super::queue::{QueuedReply, ReplyQueue, ReplySource};
+use super::tail::caller;
 use super::{Session, SessionContext, TiedPermit};
 
 impl Session {
@@ -34,13 +36,11 @@ impl Session {
         context: &mut SessionContext<'_, F>,
         out: &mut Vec<u8>,
     ) {
-        let indexes = 0..queue.requests.len();
-        context.decider.decide(&mut queue.requests, indexes, context.view, context.clock);
+        let SessionContext { decider, view, clock, .. } = context;
+        queue.requests.finish(decider, view.pinned, clock, || caller(&self.client));
+        self.backlog.record_finished(queue, decider);
         self.write_queue(queue, context, out);
-        context.decider.end_batch();
-        if context.decider.service.tail().is_watched() {
-            context.tail_replies(&self.client, queue);
-        }
+        queue.requests.end();
     }
 
     #[inline(never)]
@@ -90,10 +90,14 @@ impl Session {
                     if let ReplySource::Request { index, .. } = reply.source
                         && requests.has_attempts()
                         && let Some(waits) = &mut self.permit_waits
+                        && let Some(ticket) = waits.checks.end_attempt(
+                            &context.decider.service,
+                            requests.item(index as usize),
+                            context.view.loaded,
+                            WaitBound::Remote { timeout: self.retry_timeout },
+                        )
                     {
-                        let (service, loaded) = (&context.decider.service, context.view.loaded);
-                        let item = requests.item(index as usize);
-                        waits.end_attempt(service, item, loaded, self.retry_timeout, start, out);
+                        Ticket(ticket.0).append(Flags::WAITING, start, out);
                     }
                 }
             }
@@ -121,8 +125,7 @@ impl Session {
     /// stay queued, because they share one frame.
     pub(super) fn reply_from_shares<F: FnMut() -> Now>(
         &mut self,
-        ReplyQueue { replies, errors, .. }: &mut ReplyQueue,
-        requests: &mut Requests,
+        ReplyQueue { requests, replies, errors, .. }: &mut ReplyQueue,
         context: &mut SessionContext<'_, F>,
         out: &mut Vec<u8>,
     ) {
@@ -132,10 +135,13 @@ impl Session {
                 _ if items_left > 0 => items_left -= 1,
                 ReplySource::Batch { items, .. } => items_left = items,
                 ReplySource::Request { index, .. }
-                    if requests.item(index as usize).is_from_share() =>
+                    if requests.finish_from_share(
+                        index as usize,
+                        context.decider,
+                        context.view.pinned,
+                        context.clock,
+                    ) =>
                 {
-                    let at = index as usize;
-                    context.decider.decide(requests, at..at + 1, context.view, context.clock);
                     let start = out.len();
                     self.reply_to(
                         requests,

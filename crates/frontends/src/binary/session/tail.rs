@@ -9,17 +9,8 @@ use crate::Client;
 
 use super::SessionContext;
 use super::error::RequestError;
-use super::queue::ReplyQueue;
 
 impl<F> SessionContext<'_, F> {
-    /// Shows the requests of `queue`, whose replies have been written.
-    #[cold]
-    pub(super) fn tail_replies(&self, client: &Client, queue: &ReplyQueue) {
-        if !queue.requests.is_empty() {
-            self.decider.tail_requests(Some(caller(client)), &queue.requests, self.view.loaded);
-        }
-    }
-
     /// Shows a request that never reached the service.
     #[cold]
     pub(super) fn tail_error(&self, client: &Client, op: Op, error: RequestError) {
@@ -54,7 +45,7 @@ impl<F> SessionContext<'_, F> {
     }
 }
 
-fn caller(client: &Client) -> Caller {
+pub(super) fn caller(client: &Client) -> Caller {
     Caller::new(Protocol::Binary, client.address.ip())
 }
 

@@ -43,7 +43,7 @@ use tollkeeper_protocol::status::Align;
 use tollkeeper_protocol::usage::UsageAnswer;
 use tollkeeper_protocol::{Decision, Flags, Op, PermitId, RequestId, Response, Retry};
 use tollkeeper_service::tests::{Log, moment, reload};
-use tollkeeper_service::{RecentDenials, RequestPipeline, Service, TokenValidity};
+use tollkeeper_service::{Service, TokenValidity};
 
 use crate::port_access::PortAccess;
 
@@ -93,7 +93,6 @@ struct TestClient {
     out: Vec<u8>,
     frames: usize,
     closed: bool,
-    waiting: Option<(ReplyQueue, (RequestPipeline, ParseProgress))>,
 }
 
 impl TestClient {
@@ -107,7 +106,6 @@ impl TestClient {
             out: Vec::new(),
             frames: 0,
             closed: false,
-            waiting: None,
         }
     }
 
@@ -142,15 +140,12 @@ impl TestClient {
         let mut more = !self.closed;
         while more {
             let mut out = Vec::new();
-            let progress = if self.workspace.decider.service.is_in_cluster() {
-                match self.submit(&mut out) {
-                    Some(progress) => progress,
-                    None => return,
-                }
-            } else {
-                let clock = &mut DecisionClock::new(self.clock());
-                self.session.handle_bytes(&mut self.workspace, clock, &self.unread, &mut out)
-            };
+            let clock = &mut DecisionClock::new(self.clock());
+            let progress =
+                self.session.handle_bytes(&mut self.workspace, clock, &self.unread, &mut out);
+            if progress.is_pending && self.poll_wait(&mut out).is_none() {
+                return;
+            }
             assert!(progress.replies <= IN_FLIGHT_MAX);
             assert!(out.len() <= OUT_BYTES_MAX, "{} bytes", out.len());
             assert!(!progress.has_more || progress.consumed > 0, "no progress");
@@ -166,32 +161,13 @@ impl TestClient {
         self.closed |= progress.should_close;
     }
 
-    /// Submits frames to a cluster, and writes the replies if it decides at once.
-    fn submit(&mut self, out: &mut Vec<u8>) -> Option<ParseProgress> {
-        let clock = &mut DecisionClock::new(self.clock());
-        let (session, workspace) = (&mut self.session, &mut self.workspace);
-        let mut parsed = session.parse_frames(workspace, clock, &self.unread);
-        let (service, requests) = (&workspace.decider.service, &mut workspace.queue.requests);
-        if parsed.0.submit(service, requests, [].iter(), RecentDenials::default(), clock) {
-            self.waiting = Some((workspace.take_queue(), parsed));
-            return self.poll_wait(out);
-        }
-        session.write_replies(workspace, &parsed.0, &parsed.1, clock, out);
-        Some(parsed.1)
-    }
-
     /// Writes the replies that wait for the cluster, if it has decided.
     fn poll_wait(&mut self, out: &mut Vec<u8>) -> Option<ParseProgress> {
-        let (mut queue, mut parsed) = self.waiting.take()?;
         let context = &mut Context::from_waker(Waker::noop());
-        if parsed.0.poll_log(&mut queue.requests, context).is_pending() {
-            self.waiting = Some((queue, parsed));
-            return None;
-        }
-        self.workspace.restore_queue(queue);
-        let clock = &mut DecisionClock::new(self.clock());
-        self.session.write_replies(&mut self.workspace, &parsed.0, &parsed.1, clock, out);
-        Some(parsed.1)
+        let read = self.session.poll_decided(&mut self.workspace, context)?;
+        let (progress, clock) = (read.progress, &mut DecisionClock::new(self.clock()));
+        self.session.write_replies(read, &mut self.workspace, clock, out);
+        Some(progress)
     }
 
     /// Writes the replies that waited for the cluster, which must have decided.

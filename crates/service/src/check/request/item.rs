@@ -189,6 +189,11 @@ impl Item {
         self.wait_stage = Some(stage);
     }
 
+    /// Makes a waiting check end in a denial without being applied, as if its deadline had passed.
+    pub(in crate::check) fn deny_as_last_attempt(&mut self) {
+        (self.wait_stage, self.deadline) = (Some(WaitStage::Last), Some(Timestamp::default()));
+    }
+
     pub(super) fn clear_wait_stage(&mut self) {
         self.wait_stage = None;
     }
@@ -334,8 +339,8 @@ impl Item {
         self.next_attempt = Some(next);
     }
 
-    /// Turns a finished attempt into the next one, which has the same options and is not yet resolved.
-    pub(super) fn restart(&mut self, stage: WaitStage) {
+    /// Turns the item into its next attempt, which has the same options and is not yet resolved.
+    pub(super) fn restart(&mut self) {
         let mut operation = self.operation.clone();
         if let Operation::Check { resolved, .. } = &mut operation {
             *resolved = None;
@@ -346,7 +351,8 @@ impl Item {
             attempt: self.attempt,
             is_tied_to_connection: self.is_tied_to_connection,
             is_id_optional: self.is_id_optional,
-            wait_stage: Some(stage),
+            wait_stage: self.wait_stage,
+            step: self.step,
             ..Self::new(operation, self.handle, self.charges.start..self.charges.start)
         };
     }
@@ -547,8 +553,19 @@ impl Item {
 
     /// Returns `None` unless the item has a provisional denial.
     #[inline]
-    pub fn next_attempt(&self) -> Option<NextAttempt> {
+    pub(in crate::check) fn next_attempt(&self) -> Option<NextAttempt> {
         self.next_attempt
+    }
+
+    /// Returns whether the item's denial does not end its check, which waits for a permit.
+    #[inline]
+    pub fn has_provisional_denial(&self) -> bool {
+        self.next_attempt.is_some()
+    }
+
+    /// Returns whether the item is resolved, and is invalid under the policy.
+    pub fn is_invalid(&self) -> bool {
+        matches!(self.stage, ItemStage::Rejected(_))
     }
 
     /// Returns whether a check was allowed from a quota share, before it was replicated.

@@ -10,6 +10,7 @@ use tollkeeper_engine::local::LocalAdmission;
 use tollkeeper_engine::quota::QuotaError;
 use tollkeeper_engine::reservation::Receipt;
 use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::shares::FlushWait;
 use tollkeeper_engine::time::{Nanos, Now};
 use tollkeeper_engine::timed_block;
 use tollkeeper_policy::{Handle, ReplyWriter, Requester, RuleEffect, Scratch, WhenUnavailable};
@@ -76,6 +77,13 @@ pub struct LogPosition {
     pub now: Now,
 }
 
+/// The items of a command batch that must be submitted again.
+pub(crate) struct Requeued {
+    pub(crate) has_items: bool,
+    /// The flush of quota shares that the items wait for.
+    pub(crate) flush_wait: Option<FlushWait>,
+}
+
 impl<'a> ItemView<'a> {
     /// Returns the fallback cause only if the item was allowed. Frontends mark such a response like
     /// one that failed open.
@@ -101,7 +109,7 @@ impl<'a> ItemView<'a> {
         let ItemStage::Counted(outcome) = *self.stage() else {
             return None;
         };
-        let logged = match &self.requests.submission.applied[..] {
+        let logged = match &self.requests.applied[..] {
             [] => return None,
             batches => batches.iter().find(|logged| logged.outcomes.contains(&outcome))?,
         };
@@ -383,7 +391,7 @@ impl Requests {
         decision: Decision,
         readings: &[Reading],
     ) {
-        self.submission.has_share_decisions = true;
+        self.has_share_decisions = true;
         self.items[index].mark_from_share();
         self.record_outcome(index, batch::Outcome::Decided(decision), readings);
     }
@@ -395,16 +403,14 @@ impl Requests {
     }
 
     /// Advances the submitted items according to the result of their command batch.
-    ///
-    /// Sets `has_more` if an item must be submitted again.
-    pub(crate) fn record_applied(&mut self, result: Result<AppliedBatch, SubmitError>) {
+    pub(crate) fn record_applied(&mut self, result: Result<AppliedBatch, SubmitError>) -> Requeued {
         let from = self.outcomes.list.len();
         let result = result.map(|AppliedBatch { outcomes, index, position }| {
             let range = from..from + outcomes.list.len();
             let now = outcomes.now;
             self.outcomes.append(outcomes);
             let start = LogPosition { index, position, now };
-            self.submission.applied.push(AppliedBatchRange { outcomes: range.clone(), start });
+            self.applied.push(AppliedBatchRange { outcomes: range.clone(), start });
             range
         });
 
@@ -415,14 +421,15 @@ impl Requests {
             submitted.filter_map(Item::deadline).min()
         });
 
+        let mut requeued = Requeued { has_items: false, flush_wait: None };
         for item in &mut self.items {
             let ItemStage::Submitted(number) = *item.stage() else { continue };
             let outcome = from + number;
             let cause = match &result {
                 Ok(range) if range.contains(&outcome) => match self.outcomes.list[outcome] {
                     batch::Outcome::AwaitingFlush(wait) if item.try_requeue_for_shares() => {
-                        self.submission.has_more = true;
-                        self.submission.flush_wait = Some(wait.merge(self.submission.flush_wait));
+                        requeued.has_items = true;
+                        requeued.flush_wait = Some(wait.merge(requeued.flush_wait));
                         continue;
                     }
                     batch::Outcome::AwaitingFlush(_) => SubmitError::Overloaded,
@@ -433,7 +440,7 @@ impl Requests {
                 },
                 Ok(_) => SubmitError::UnknownOutcome,
                 Err(_) if missed_deadline.is_some_and(|at| at != item.deadline()) => {
-                    self.submission.has_more = true;
+                    requeued.has_items = true;
                     item.requeue();
                     continue;
                 }
@@ -442,6 +449,7 @@ impl Requests {
             item.reject(CheckError::Undecided(cause));
         }
         self.end_probe();
+        requeued
     }
 
     /// Marks the limits on which the request costs nothing as allowing it.

@@ -35,43 +35,17 @@ pub struct ServiceView<'a> {
 }
 
 impl Requests {
-    /// Resolves the item at `index`. Does nothing for an item that came with its charges or has
-    /// none.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the request is invalid under the policy. The item also stores the error, so the
-    /// caller may ignore it.
-    #[inline(always)]
-    pub(crate) fn resolve(
-        &mut self,
-        index: usize,
-        loaded: &LoadedPolicy,
-        scratch: &mut Scratch,
-        now: &dyn Fn() -> Now,
-    ) -> Result<(), CheckError> {
-        self.resolve_from(index..index + 1, loaded, scratch, now);
-        let item = &self.items[index];
-        match *item.stage() {
-            ItemStage::Rejected(error) if !item.parts().is_empty() => Err(error),
-            _ => Ok(()),
-        }
-    }
-
-    /// Resolves all checks that are not yet resolved. An invalid check stores its error.
-    #[inline(always)]
-    pub(crate) fn resolve_checks(
+    /// Resolves the items that are not yet resolved. An invalid item stores its error.
+    #[inline(never)]
+    pub(crate) fn resolve_new(
         &mut self,
         loaded: &LoadedPolicy,
         scratch: &mut Scratch,
         now: &dyn Fn() -> Now,
     ) {
-        let mut index = 0;
-        while let Some(item) = self.items.get(index) {
-            index = match item.is_unresolved_check() {
-                true => self.resolve_from(index..self.len(), loaded, scratch, now),
-                false => index + 1,
-            };
+        while self.resolved_len < self.len() {
+            self.resolved_len =
+                self.resolve_from(self.resolved_len..self.len(), loaded, scratch, now);
         }
     }
 
@@ -379,8 +353,7 @@ impl Requests {
 
             if has_same_layout(item, before, after) {
                 self.items[index].requeue();
-                // An error is stored in the item.
-                let _ = self.resolve(index, after, &mut scratch, &|| now);
+                self.resolve_from(index..index + 1, after, &mut scratch, &|| now);
             } else {
                 let error = CheckError::StaleHandle(item.handle);
                 self.items[index].reject(error);

@@ -2,7 +2,7 @@
 
 /// Which attempt of a check that may wait an item is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WaitStage {
+pub(in crate::check) enum WaitStage {
     /// The check has just arrived, and may still fall back like any other.
     First,
     /// The check is waiting, and must not overtake other waiters.
@@ -15,7 +15,7 @@ pub enum WaitStage {
 
 /// When a check with a provisional denial is decided again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NextAttempt {
+pub(in crate::check) enum NextAttempt {
     WhenPermitIsFree,
     /// The check cannot wait, but its costs with `charge = "always"` have yet to be charged.
     Now,

@@ -8,7 +8,7 @@
 //! - Only the first attempt has the retroactive costs. Later attempts still need a free unit on those
 //!   limits, so that a queue cannot drain into an exhausted quota.
 //! - Its denial may be *provisional*. Such a denial is not counted, and the frontend must not send it
-//!   as the result. The frontend takes the [`NextAttempt`] to a [`PermitWaiter`](crate::PermitWaiter).
+//!   as the result. The frontend passes each finished attempt to [`PermitWaits`](crate::PermitWaits).
 
 use core::ops::Range;
 
@@ -23,7 +23,7 @@ use tollkeeper_policy::Handle;
 use crate::{CheckError, LoadedPolicy};
 
 use super::wait_stage::{NextAttempt, WaitStage};
-use super::{ItemStage, ItemView, Requests};
+use super::{Item, ItemStage, ItemView, Requests};
 
 /// The cluster time at which a check arrived, in nanoseconds, made unique. It orders the waiters, and
 /// tells any node how long the check has waited.
@@ -43,8 +43,12 @@ impl Ticket {
 impl Requests {
     /// Makes the check at `index` an attempt of the check with `ticket`. Call this before the check is
     /// resolved.
-    #[cold]
-    pub fn set_wait_stage(&mut self, index: usize, stage: WaitStage, ticket: Ticket) {
+    pub(in crate::check) fn set_wait_stage(
+        &mut self,
+        index: usize,
+        stage: WaitStage,
+        ticket: Ticket,
+    ) {
         self.items[index].set_wait_stage(stage);
         self.tickets.retain(|(other, _)| *other < index);
         self.tickets.push((index, ticket));
@@ -84,21 +88,25 @@ impl Requests {
         }
     }
 
-    /// Makes the last item, a finished check, the next attempt. The other items stay finished.
-    pub(in crate::check) fn restart_last(&mut self, stage: WaitStage) {
-        let Some(index) = self.items.len().checked_sub(1) else { return };
-        let item = &mut self.items[index];
-        self.charges.truncate(item.charges.start);
-        if let Some(resolved) = item.resolved() {
+    /// Prepares the items from `first` on for another attempt. The earlier items stay finished.
+    pub(in crate::check) fn restart(&mut self, first: usize) {
+        if let [item] = &self.items[first..]
+            && let Some(resolved) = item.resolved()
+        {
+            self.charges.truncate(item.charges.start);
             self.limits.truncate(resolved.limits().start);
         }
-        item.restart(stage);
-        self.restarted_from = index;
+        // Other items came with their charges, or have none.
+        self.items[first..]
+            .iter_mut()
+            .filter(|item| !item.parts().is_empty())
+            .for_each(Item::restart);
+        (self.restarted_from, self.resolved_len) = (first, first);
         self.calendar_time = None;
         self.fallback_charges.clear();
-        if index == 0 {
+        if first == 0 {
             self.outcomes.clear();
-            self.submission.applied.clear();
+            self.applied.clear();
         }
     }
 }

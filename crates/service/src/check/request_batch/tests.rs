@@ -19,7 +19,8 @@ use super::*;
 use crate::observe::denial_log::Cause;
 use crate::tests::{Log, moment};
 use crate::{
-    AuditEntry, Author, CheckError, Denial, DeniedBy, Intent, ItemOutcome, LogEvent, Service,
+    AuditEntry, Author, CheckError, Denial, DeniedBy, Intent, ItemOutcome, LoadedPolicy, LogEvent,
+    Service,
 };
 
 const POLICY: &str = "schema = 1

@@ -1,7 +1,6 @@
-//! The policy of the `Waits` scenario, and the node's side of its callers.
+//! The policy of the `Waits` scenario, and its callers' calls into the service.
 //!
-//! The real frontends need sockets. These functions make the same calls into the service as
-//! `http/checks.rs`, `envoy/session.rs` and `binary/session/waits.rs`.
+//! These functions take the place of the frontends' sockets and codecs. The service does the waiting.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -15,8 +14,8 @@ use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_policy::{Handle, Request, Scratch};
 use tollkeeper_service::{
-    Attempt, CheckError, Intent, ItemOutcome, PermitWaiter, RequestBatch, Service, SharedDecider,
-    Ticket, WaitStage,
+    Attempt, CheckError, Intent, ItemOutcome, PermitWaits, RequestBatch, Service, SharedDecider,
+    Ticket, WaitBound,
 };
 
 use super::limits::LEASE;
@@ -167,12 +166,12 @@ pub(super) enum Reply {
         error: CheckError,
         has_waited: bool,
     },
-    /// A provisional denial in the binary protocol, with the connection's waiter.
-    Provisional(Option<PermitWaiter>),
+    /// A provisional denial in the binary protocol, with the connection's state.
+    Provisional(Ticket, PermitWaits),
     /// The response to WAIT.
     Wait {
         is_ready: bool,
-        waiter: Option<PermitWaiter>,
+        waits: PermitWaits,
     },
 }
 
@@ -205,7 +204,7 @@ fn reply(batch: &RequestBatch) -> Reply {
         verdict,
         permit,
         is_exact,
-        is_provisional: item.next_attempt().is_some(),
+        is_provisional: item.has_provisional_denial(),
         is_replay: item.is_replay(),
         is_from_log: item.log_position().is_some(),
         has_waited,
@@ -234,57 +233,39 @@ pub(super) async fn envoy(decider: Arc<SharedDecider>, check: Check) -> Reply {
     reply(&batch)
 }
 
-/// Serves a CHECK that is sent now. `resumed` is the ticket in the frame, and `previous` the
-/// connection's waiter.
+/// Serves a CHECK that is sent now. `resumed` is the ticket in the frame, and `waits` belongs to the
+/// connection.
 pub(super) fn binary_check(
     decider: &Arc<SharedDecider>,
     check: Check,
     id: RequestId,
     attempt: Attempt,
     resumed: Option<Ticket>,
-    previous: Option<PermitWaiter>,
+    mut waits: PermitWaits,
 ) -> impl Future<Output = Reply> + Send + use<> {
-    let (decider, timeout) = (Arc::clone(decider), Duration::from_millis(ATTEMPT_TICKS));
-    let deadline = decider.cluster_time().after(Nanos::from_millis(ATTEMPT_TICKS));
+    let (decider, timeout) = (Arc::clone(decider), Nanos::from_millis(ATTEMPT_TICKS));
+    let deadline = decider.cluster_time().after(timeout);
     async move {
         let mut batch = check.batch(&decider, Intent::ChargeOnce(id));
-        let service = batch.service();
-        let issue_ticket = || service.permit_queue().issue_ticket(decider.cluster_time());
-        let (stage, ticket) = match (resumed, &previous) {
-            (None, _) => (WaitStage::First, issue_ticket()),
-            (Some(ticket), Some(waiter)) => {
-                waiter.renew(timeout);
-                (waiter.stage(), ticket)
-            }
-            (Some(Ticket::REFUSED), None) => (WaitStage::Last, Ticket::REFUSED),
-            (Some(ticket), None) => (WaitStage::Queued, ticket.min(issue_ticket())),
-        };
-        batch.set_wait_stage(0, stage, ticket);
+        let (service, bound) = (batch.service(), WaitBound::Remote { timeout: Some(timeout) });
+        waits.begin_attempt(&service, &mut batch, 0, resumed, bound, decider.cluster_time());
         batch.item_mut(0).set_attempt(attempt);
         batch.item_mut(0).set_deadline(deadline);
         batch.item_mut(0).tie_to_connection();
         batch.respond_before(deadline);
         batch.decide().await;
 
-        let (item, loaded) = (batch.item(0), batch.loaded());
-        if item.next_attempt().is_none() {
-            previous.into_iter().for_each(|waiter| waiter.finish(item, loaded));
-            return reply(&batch);
+        match waits.end_attempt(&service, batch.item(0), batch.loaded(), bound) {
+            Some(ticket) => Reply::Provisional(ticket, waits),
+            None => reply(&batch),
         }
-        let waiter = PermitWaiter::enqueue(&service, previous, item, loaded, Nanos::new(u64::MAX));
-        waiter.iter().for_each(|waiter| waiter.renew(timeout));
-        Reply::Provisional(waiter)
     }
 }
 
-pub(super) async fn binary_wait(waiter: Option<PermitWaiter>) -> Reply {
-    let timeout = Duration::from_millis(ATTEMPT_TICKS);
-    let is_ready = match &waiter {
-        Some(waiter) => {
-            waiter.renew(timeout / 2 + timeout);
-            waiter.ready(timeout / 2).await
-        }
+pub(super) async fn binary_wait(ticket: Ticket, mut waits: PermitWaits) -> Reply {
+    let is_ready = match waits.hold(ticket, Nanos::from_millis(ATTEMPT_TICKS)) {
+        Some(ready) => ready.await,
         None => true,
     };
-    Reply::Wait { is_ready, waiter }
+    Reply::Wait { is_ready, waits }
 }
