@@ -18,25 +18,23 @@ pub(super) fn decision_line(report: &CheckReport) -> String {
         return line;
     }
 
-    let Some(binding) = &report.binding else {
-        line.push_str(if report.decision == "deny" {
-            " · by a rule"
-        } else {
-            " · no limit applies"
-        });
-        return line;
-    };
-
-    line.push(' ');
-    line.push_str(&binding.name);
-    if let Some(window) = &binding.window {
-        line.push('.');
-        line.push_str(window);
-    }
-
-    let binds = |limit: &&LimitReport| limit.name == binding.name && limit.window == binding.window;
-    if let Some(limit) = report.limits.iter().find(binds) {
-        push_numbers(limit, report.decision == "deny", &mut line);
+    if let Some(binding) = &report.binding {
+        let _ = write!(line, " {}", qualified_name(&binding.name, binding.window.as_deref()));
+        let binds =
+            |limit: &&LimitReport| limit.name == binding.name && limit.window == binding.window;
+        if let Some(limit) = report.limits.iter().find(binds) {
+            push_numbers(limit, report.decision == "deny", &mut line);
+        }
+    } else if report.decision == "deny" {
+        return line + " · by a rule";
+    } else if let Some(limit) = report.limits.iter().min_by_key(|limit| limit.retry == "now") {
+        // A limit in shadow mode is never binding. Show the first that would deny, or else the first.
+        let name = qualified_name(&limit.name, limit.window.as_deref());
+        let verdict = if limit.retry == "now" { "allow" } else { "deny" };
+        let _ = write!(line, " · {name} in shadow mode would {verdict}");
+        push_numbers(limit, false, &mut line);
+    } else {
+        return line + " · no limit applies";
     }
 
     if let Some(ms) = report.delay_ms {
@@ -57,6 +55,10 @@ pub(super) fn decision_line(report: &CheckReport) -> String {
     line
 }
 
+fn qualified_name(name: &str, window: Option<&str>) -> String {
+    window.map_or_else(|| name.to_owned(), |window| format!("{name}.{window}"))
+}
+
 /// Marks an idempotent replay.
 pub(super) const REPLAYED_SUFFIX: &str = " · idempotent replay, nothing changed";
 
@@ -68,7 +70,7 @@ fn push_numbers(limit: &LimitReport, denied: bool, line: &mut String) {
         _ => write!(line, " · unlimited"),
     };
 
-    let _ = match (limit.retry, limit.retry_after_ns) {
+    let _ = match (&*limit.retry, limit.retry_after_ns) {
         _ if !denied => Ok(()),
         ("on_others", Some(nanos)) => {
             write!(line, " · retry when units are released, the first within {}", duration(nanos))
@@ -185,14 +187,14 @@ mod tests {
                 paid: None,
                 name,
                 window,
-                kind: "bucket",
+                kind: "bucket".into(),
                 limit: Some(120),
                 remaining: Some(remaining),
-                retry: if retry.is_some() { "after" } else { "never" },
+                retry: if retry.is_some() { "after" } else { "never" }.into(),
                 retry_after_ns: retry,
                 next_ns: Some(1),
                 full_ns: Some(full),
-                mode: "enforce",
+                mode: "enforce".into(),
             }],
             permit: None,
             headers: BTreeMap::new(),

@@ -35,8 +35,10 @@ pub(crate) struct TrailerFields<'a> {
     /// The limit that paid in each fallback chain.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     paid_by: Vec<&'a str>,
-    /// The limits that are on standby, or that paid in a split chain. The response's numbers show
-    /// neither.
+    /// Every limit that applied, as in the HTTP response.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    limits: Vec<LimitReport>,
+    /// The `limits` that are on standby, or that paid in a split chain.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     links: Vec<LimitReport>,
 }
@@ -111,14 +113,14 @@ impl<'a> TrailerFields<'a> {
         let effects = Effects::for_request(requests, handle, index);
         let ItemOutcome::Decided { decision, readings, limits } = requests.item(index).outcome()
         else {
-            return Self { effects, paid_by: Vec::new(), links: Vec::new() };
+            return Self { effects, paid_by: Vec::new(), limits: Vec::new(), links: Vec::new() };
         };
 
-        let mut links =
-            LimitReport::for_decision(handle, limits, readings, decision, effects.repeated);
-        links.retain(|link| link.standby || link.paid.is_some());
         let paid_by = handle.limits().payers(limits, decision, readings).collect();
-        Self { effects, paid_by, links }
+        let limits =
+            LimitReport::for_decision(handle, limits, readings, decision, effects.repeated);
+        let links = limits.iter().filter(|link| link.standby || link.paid.is_some());
+        Self { effects, paid_by, links: links.cloned().collect(), limits }
     }
 }
 

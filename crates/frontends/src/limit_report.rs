@@ -1,7 +1,9 @@
 //! The JSON description of a limit after a check, for HTTP responses and for trailers of the binary
 //! protocol.
 
-use serde::Serialize;
+use std::borrow::Cow;
+
+use serde::{Deserialize, Serialize};
 use tollkeeper_engine::charge::Effect;
 use tollkeeper_engine::decision::{Decision, Reading, Retry, Verdict};
 use tollkeeper_engine::kinds::{NextUnit, finite};
@@ -9,12 +11,12 @@ use tollkeeper_engine::time::Nanos;
 use tollkeeper_policy::{Handle, Limit, Mode};
 
 /// The state of one limit after a check.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LimitReport {
     pub name: String,
     /// `None` unless the limit has several windows.
     pub window: Option<String>,
-    pub kind: &'static str,
+    pub kind: Cow<'static, str>,
     /// The burst of a bucket, or the quota of any other kind. `None` if unlimited.
     pub limit: Option<u64>,
     /// The units left after this check. `None` if unlimited.
@@ -29,12 +31,12 @@ pub struct LimitReport {
     /// neither.
     pub full_ns: Option<u64>,
     /// `enforce` or `shadow`.
-    pub mode: &'static str,
+    pub mode: Cow<'static, str>,
     /// When the same request can pass: `now`, `after` a wait, `never`, or `on_others`, meaning once
     /// other clients release their permits.
-    pub retry: &'static str,
+    pub retry: Cow<'static, str>,
     /// Whether another limit of the same fallback chain decides instead.
-    #[serde(skip_serializing_if = "core::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub standby: bool,
     /// The units that this limit paid as part of a split chain. `None` if it paid nothing, and in
     /// an idempotent replay.
@@ -80,10 +82,10 @@ impl LimitReport {
         Self {
             name: String::from(&*limit.name),
             window: window(limit),
-            kind: limit.kind().name(),
+            kind: limit.kind().name().into(),
             limit: finite(reading.limit()),
             remaining: finite(reading.remaining()),
-            retry,
+            retry: retry.into(),
             retry_after_ns: retry_after.map(Nanos::get),
             next_ns: match reading.next_unit() {
                 NextUnit::All => Some(0),
@@ -91,7 +93,7 @@ impl LimitReport {
                 NextUnit::Unknown => None,
             },
             full_ns: reading.refilled_after().map(Nanos::get),
-            mode: mode.name(),
+            mode: mode.name().into(),
             standby: reading.is_on_standby(),
             paid: None,
         }

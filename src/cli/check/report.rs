@@ -1,15 +1,18 @@
 //! Converts binary protocol responses to the report that the HTTP frontend returns, so that both
 //! have the same JSON.
+//!
+//! The server describes the limits in the response's trailer, with the code that serves HTTP. If the
+//! trailer has no limits, as in an answer from memory, they come from the response's numbers, which
+//! omit limits on standby and call a prepaid balance a level.
 
 use serde::Deserialize;
 use tollkeeper_protocol::client::{Answer, Description, ServerError};
 use tollkeeper_protocol::response::{LimitNumbers, NO_TIME};
 use tollkeeper_protocol::status::{Decision, Retry};
 
-use crate::engine::cold_sort::ColdSort;
 use crate::engine::kinds::finite;
 use crate::frontends::http::report::{Binding, CheckReport, ErrorReport, LimitReport};
-use crate::policy::{ACCOUNT, version_text};
+use crate::policy::{ACCOUNT, Mode, version_text};
 
 /// The fields of a decision's trailer.
 #[derive(Default, Deserialize)]
@@ -17,23 +20,7 @@ use crate::policy::{ACCOUNT, version_text};
 pub(in crate::cli) struct DecisionTrailer {
     repeated: bool,
     paid_by: Vec<String>,
-    links: Vec<ChainLink>,
-}
-
-/// A limit that is on standby, or that paid in a split chain.
-#[derive(Deserialize)]
-struct ChainLink {
-    name: String,
-    window: Option<String>,
-    limit: Option<u64>,
-    remaining: Option<u64>,
-    retry: String,
-    retry_after_ns: Option<u64>,
-    next_ns: Option<u64>,
-    full_ns: Option<u64>,
-    #[serde(default)]
-    standby: bool,
-    paid: Option<u64>,
+    limits: Option<Vec<LimitReport>>,
 }
 
 pub(super) fn report(
@@ -42,20 +29,10 @@ pub(super) fn report(
     description: &Description,
 ) -> CheckReport {
     let limit_at = |index: u16| description.limits.get(usize::from(index));
-    let numbers = answer.numbers.iter().flat_map(|numbers| &numbers.limits);
-    let mut limits: Vec<LimitReport> =
-        numbers.filter_map(|numbers| limit_report(numbers, description)).collect();
-    for link in trailer.links {
-        match limits.iter_mut().find(|limit| link.is_named(&limit.name, limit.window.as_deref())) {
-            Some(limit) => {
-                limit.standby = link.standby;
-                limit.paid = link.paid;
-            }
-            // The response's numbers omit most limits on standby.
-            None => limits.extend(link.into_report(description)),
-        }
-    }
-    limits.cold_sort_by(|a, b| (&a.name, &a.window).cmp(&(&b.name, &b.window)));
+    let limits = trailer.limits.unwrap_or_else(|| {
+        let numbers = answer.numbers.iter().flat_map(|numbers| &numbers.limits);
+        numbers.filter_map(|numbers| limit_report(numbers, description)).collect()
+    });
 
     let rendered = answer.rendered.as_ref();
     CheckReport {
@@ -90,38 +67,12 @@ pub(super) fn report(
     }
 }
 
-impl ChainLink {
-    fn is_named(&self, name: &str, window: Option<&str>) -> bool {
-        self.name == name && self.window.as_deref().unwrap_or("") == window.unwrap_or("")
-    }
-
-    fn into_report(self, description: &Description) -> Option<LimitReport> {
-        let mut limits = description.limits.iter();
-        let limit = limits.find(|limit| self.is_named(&limit.name, Some(&limit.window)))?;
-        let mut keywords = ["now", "after", "never", "on_others"].into_iter();
-        Some(LimitReport {
-            name: self.name,
-            window: self.window,
-            kind: limit.kind.name(),
-            limit: self.limit,
-            remaining: self.remaining,
-            retry: keywords.find(|keyword| *keyword == self.retry)?,
-            retry_after_ns: self.retry_after_ns,
-            next_ns: self.next_ns,
-            full_ns: self.full_ns,
-            mode: limit.mode.name(),
-            standby: self.standby,
-            paid: self.paid,
-        })
-    }
-}
-
 fn limit_report(numbers: &LimitNumbers, description: &Description) -> Option<LimitReport> {
     let limit = description.limits.get(usize::from(numbers.index))?;
     Some(LimitReport {
         name: limit.name.clone(),
         window: window_name(&limit.window),
-        kind: limit.kind.name(),
+        kind: limit.kind.name().into(),
         limit: finite(numbers.limit),
         remaining: finite(numbers.remaining),
         retry: match numbers.retry {
@@ -129,7 +80,8 @@ fn limit_report(numbers: &LimitNumbers, description: &Description) -> Option<Lim
             Retry::After(_) => "after",
             Retry::Never => "never",
             Retry::OnOthers(_) => "on_others",
-        },
+        }
+        .into(),
         retry_after_ns: match numbers.retry {
             Retry::After(nanos) => Some(nanos),
             Retry::OnOthers(nanos) => nanos,
@@ -137,7 +89,7 @@ fn limit_report(numbers: &LimitNumbers, description: &Description) -> Option<Lim
         },
         next_ns: known_time(numbers.next_nanos),
         full_ns: known_time(numbers.full_nanos),
-        mode: limit.mode.name(),
+        mode: if numbers.shadow { Mode::Shadow } else { Mode::Enforce }.name().into(),
         standby: false,
         paid: None,
     })

@@ -1,7 +1,7 @@
 //! Tests the output and exit codes of the client commands.
 
 use serde_json::{Value, json};
-use tollkeeper_testkit::{Daemon, Directory, command, reserve, run};
+use tollkeeper_testkit::{Daemon, Directory, command, http, reserve, run};
 
 const IMAGES: &str = "POST /v1/images";
 
@@ -347,4 +347,67 @@ fn the_json_of_a_decision_describes_fallback_chains_as_the_http_api_does() {
     assert_eq!(by_command("peek shop / user=c")[0]["paid_by"], expected[1][0]);
     assert_eq!(chains(&by_command("check shop / user=c --request-id r")[0]), expected[1]);
     assert_eq!(by_command("reserve shop / user=r")[0]["paid_by"], expected[0][0]);
+}
+
+const PLANS: &str = r#"schema = 1
+[api.shop.limit]
+plan = { on = "/orders", per = ["account"], calendar = "1000/year", otherwise = "overage" }
+overage = { per = ["account"], calendar = "500/year" }
+credits = { on = "/images", per = ["account"], prepaid = true }
+trial = { on = "/search", per = ["account"], bucket = "1/day burst 1", mode = "shadow" }
+"#;
+
+fn plans(name: &str) -> (Directory, Daemon) {
+    let directory = Directory::new(name);
+    let policy = directory.write("plans.toml", PLANS);
+    let data = directory.0.join("data").display().to_string();
+    let daemon = Daemon::start_with(&["--policy", &policy, "--data", &data]);
+    (directory, daemon)
+}
+
+/// Regression: `--json` listed an unused overage before its plan, called a prepaid balance a level,
+/// and ignored the mode of an override.
+#[test]
+fn json_describes_the_limits_as_the_http_api_does() {
+    let (_directory, daemon) = plans("json-limits");
+    let grant = ["credits", "grant", "shop.credits", "account=a", "100", "--id", "order-1"];
+    daemon.admin_command(&grant).assert_success();
+    let enforce = ["override", "set", "shop.trial", "account=a", "enforce", "--reason", "test"];
+    daemon.admin_command(&enforce).assert_success();
+
+    let describe = |report: &Value| {
+        let fields = ["name", "kind", "mode", "remaining", "standby"];
+        let row = |limit: &Value| json!(fields.map(|field| &limit[field]));
+        report["limits"].as_array().unwrap().iter().map(row).collect::<Value>()
+    };
+    let chain = json!([
+        ["plan", "calendar", "enforce", 999, null],
+        ["overage", "calendar", "enforce", 500, true]
+    ]);
+    for (path, expected) in [
+        ("/orders", chain),
+        ("/images", json!([["credits", "prepaid", "enforce", 99, null]])),
+        ("/search", json!([["trial", "bucket", "enforce", 0, null]])),
+    ] {
+        let checked = daemon.client_command(&["check", "shop", path, "account=a", "--json"]);
+        assert_eq!(describe(&checked.json()[0]), expected);
+
+        let peeked = daemon.client_command(&["peek", "shop", path, "account=a", "--json"]);
+        let body = json!({ "api": "shop", "method": "GET", "path": path, "attributes": { "account": "a" } });
+        let by_http = http::post(daemon.admin, "/v1/peek", &body.to_string()).json();
+        assert_eq!(describe(&peeked.json()[0]), describe(&by_http));
+    }
+}
+
+/// Regression: the line said that no limit applies.
+#[test]
+fn a_check_names_the_limit_in_shadow_mode_that_counted_it() {
+    let (_directory, daemon) = plans("shadow-line");
+    for verdict in ["allow", "deny"] {
+        let output = daemon.client_command(&["check", "shop", "/search", "account=a"]);
+        assert_eq!(
+            output.assert_success().stdout,
+            format!("allow · trial in shadow mode would {verdict} · 0 of 1 left · full in 24 h\n")
+        );
+    }
 }

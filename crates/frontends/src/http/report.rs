@@ -237,7 +237,7 @@ mod tests {
     prop_compose! {
         fn limit()(name in TEXT, window in option::of(TEXT), numbers: [Option<u64>; 5], standby: bool) -> LimitReport {
             let [limit, remaining, retry_after_ns, next_ns, full_ns] = numbers;
-            let (kind, mode, retry) = ("bucket", "enforce", "now");
+            let (kind, mode, retry) = ("bucket".into(), "enforce".into(), "now".into());
             LimitReport {
                 name, window, kind, limit, remaining, retry_after_ns, next_ns, full_ns, mode, retry,
                 standby, paid: remaining,
