@@ -230,8 +230,15 @@ fn measure_example(keys: u64, example: &Example) -> f64 {
         for subject in &subjects {
             values[subject_at] = Some(subject);
             let request = Request { values: &values, costs };
-            let resolved =
-                handle.resolve(&request, &context, &mut scratch, &mut charges, &mut limits);
+            let (check, place) = ((&request, None), &mut None);
+            let resolved = handle.resolve_check(
+                check,
+                &context,
+                &mut scratch,
+                &mut charges,
+                &mut limits,
+                place,
+            );
             let resolved = resolved.expect("it is resolved").charges();
             for charge in &charges[resolved.clone()] {
                 pinned.prefetch(charge.key);

@@ -1,20 +1,17 @@
 //! `POST /v1/explain`, which reports how a request would be decided and why, without charging it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tollkeeper_engine::charge::{CHARGES_MAX, Charge};
-use tollkeeper_engine::cold_sort::ColdSort;
-use tollkeeper_engine::decision::{Decision, Reading, Refusal, Verdict};
-use tollkeeper_engine::delay::MaxDelay;
+use tollkeeper_engine::decision::{Reading, Verdict};
 use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::time::{Nanos, Now};
-use tollkeeper_engine::timed_block;
 use tollkeeper_frontends::http::check_request::CheckRequest;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
 use tollkeeper_policy::{
-    Applicability, Explanation, Handle, LimitExplanation, Permissions, REQUESTS, RuleEffect,
-    Scratch, version_text,
+    Applicability, Explanation, Handle, LimitExplanation, Permissions, REQUESTS, ResolveError,
+    ResolvedCheck, RuleEffect, Scratch, WithRequest, version_text,
 };
 
 use super::AdminPort;
@@ -97,50 +94,38 @@ fn explain_with_given_costs(
     let explained = explained.map_err(|error| {
         HttpError::bad_request("BAD_ATTRIBUTE", error.describe(handle).to_string())
     })?;
-    let (charges, indexes) = request_charges(handle, &explained)?;
+    let Explanation { resolved, charges, charged_limits, .. } = &explained;
+    if charges.len() > CHARGES_MAX {
+        let found = charges.len();
+        let message = format!("at most {CHARGES_MAX} limits may apply to a request, not {found}");
+        return Err(HttpError::bad_request("TOO_MANY_ITEMS", message));
+    }
 
-    let rule = explained.rule.and_then(|rule| handle.rules().get(usize::from(rule)));
-    let undecided = explained
-        .limits
-        .iter()
-        .any(|limit| matches!(limit.applicability, Applicability::CostTooLarge));
-    let misses_attribute = |limit: &LimitExplanation| {
-        matches!(limit.applicability, Applicability::MissingAttribute(_))
-    };
-    let missing_attribute_limit =
-        explained.limits.iter().position(misses_attribute).filter(|_| rule.is_none());
     let nodes = port.service.peers().peer_count().map_or(DEFAULT_CLUSTER_SIZE, |peers| peers + 1);
     let answer = handle.limits().explain_answer(&explained, nodes);
 
+    let state = port.service.state();
     let mut readings = Vec::new();
-    let mut peeked = peek_by_rank(port, &charges, now, &mut readings);
-    if let Ok(decision) = &mut peeked {
-        handle.limits().mark_zero_cost_allowed(&indexes, decision, &mut readings);
-        timed_block::add_retry_times(decision, &charges, &mut readings, &mut |at, reading| {
-            handle.slots().with_attributes(&prepared.request(), |request| {
-                let scratch = &mut Scratch::default();
-                handle.block_end(indexes[at], reading.cost, request, &context, scratch)
-            })
-        });
+    let clock = &mut DecisionClock::at(now);
+    let mut peeked = state.peek(charges, &state.table().pin(), clock, &mut readings).ok();
+    if let Some(decision) = &mut peeked {
+        let with_request: WithRequest<'_> =
+            &|_, visit| handle.slots().with_attributes(&prepared.request(), visit);
+        let check = ResolvedCheck { resolved, charges, limits: charged_limits, with_request };
+        handle.finish(check, &context, &mut Scratch::default(), decision, &mut readings);
     }
 
-    let decision = match (rule.map(|rule| rule.effect), &peeked) {
-        (Some(RuleEffect::Deny), _) => Some(Verdict::Deny),
-        (Some(RuleEffect::Bypass), _) => Some(Verdict::Allow),
-        (None, _) if missing_attribute_limit.is_some() => Some(Verdict::Deny),
-        (None, Ok(decision)) if !undecided => Some(decision.verdict),
-        _ => None,
+    let rule = explained.rule.and_then(|rule| handle.rules().get(usize::from(rule)));
+    let binding = peeked.and_then(|decision| decision.binding).map(|at| charged_limits[at]);
+    let (decision, binding) = match (rule.map(|rule| rule.effect), explained.error) {
+        (Some(RuleEffect::Deny), _) => (Some(Verdict::Deny), None),
+        (Some(RuleEffect::Bypass), _) => (Some(Verdict::Allow), None),
+        (None, Some(ResolveError::BadAttribute { limit, .. })) => (Some(Verdict::Deny), limit),
+        (None, Some(_)) => (None, binding),
+        (None, None) => (peeked.map(|decision| decision.verdict), binding),
     };
-    let binding = peeked.ok().and_then(|decision| decision.binding);
-    let binding = binding.filter(|_| rule.is_none() && missing_attribute_limit.is_none());
-    let peek = PeekResult {
-        now,
-        readings,
-        decision,
-        binding,
-        missing_attribute_limit,
-        is_decided_by_rule: rule.is_some(),
-    };
+    let readings = charged_limits.iter().copied().zip(readings).collect();
+    let peek = PeekResult { now, readings, decision, binding, is_decided_by_rule: rule.is_some() };
     let limits = peek.limit_states(port, handle, explained.limits);
 
     Ok(ExplainReport {
@@ -159,34 +144,13 @@ fn explain_with_given_costs(
     })
 }
 
-/// Returns the charges of the request, for a caller that accepts any delay, and the index of each
-/// charge's limit.
-fn request_charges(
-    handle: &Handle,
-    explained: &Explanation,
-) -> Result<(Vec<Charge>, Vec<u16>), HttpError> {
-    let charged =
-        explained.limits.iter().filter_map(|limit| Some((limit_charge(limit)?, limit.limit)));
-    let (mut charges, indexes): (Vec<Charge>, Vec<u16>) = charged.unzip();
-    handle.limits().apply_delays(MaxDelay::MAX, &mut charges, &indexes);
-    if charges.len() > CHARGES_MAX {
-        let found = charges.len();
-        let message = format!("at most {CHARGES_MAX} limits may apply to a request, not {found}");
-        return Err(HttpError::bad_request("TOO_MANY_ITEMS", message));
-    }
-    Ok((charges, indexes))
-}
-
 struct PeekResult {
     now: Now,
-    /// One reading for each limit that has a charge.
-    readings: Vec<Reading>,
+    /// The reading of each limit that has a charge, by the limit's index.
+    readings: BTreeMap<u16, Reading>,
     decision: Option<Verdict>,
-    /// An index into `readings`.
-    binding: Option<usize>,
-    /// The index, among the explained limits, of the one that denies because an attribute is
-    /// missing.
-    missing_attribute_limit: Option<usize>,
+    /// The index of the binding limit, or of the limit that denies because an attribute is missing.
+    binding: Option<u16>,
     is_decided_by_rule: bool,
 }
 
@@ -197,21 +161,17 @@ impl PeekResult {
         handle: &Handle,
         explanations: Vec<LimitExplanation>,
     ) -> Vec<LimitState> {
-        let Self { now, readings, decision, binding, missing_attribute_limit, is_decided_by_rule } =
-            self;
+        let Self { now, readings, decision, binding, is_decided_by_rule } = self;
 
-        let mut readings = readings.iter().enumerate();
         let mut limits = Vec::new();
-        for (index, explained) in explanations.into_iter().enumerate() {
+        for explained in explanations {
             let limit = &handle.limits()[usize::from(explained.limit)];
             let charge = limit_charge(&explained);
-            let reading = charge.and_then(|_| readings.next());
             let reserved = reserved_units(port, charge);
-            let counter = reading.map(|(_, reading)| reading);
+            let counter = readings.get(&explained.limit);
             let state =
                 LimitState::new(handle, limit, explained.key, explained.active_override, counter);
 
-            let is_binding = reading.is_some_and(|(position, _)| Some(position) == binding);
             let is_charged = decision == Some(Verdict::Allow) && !is_decided_by_rule;
             let is_active_link = limit.chain.is_in_chain()
                 && counter.is_some_and(|reading| !reading.is_on_standby());
@@ -221,8 +181,8 @@ impl PeekResult {
                 } else {
                     applicability_text(&explained.applicability, counter)
                 },
-                applies: !is_decided_by_rule && reading.is_some(),
-                binds: missing_attribute_limit == Some(index) || is_binding,
+                applies: !is_decided_by_rule && counter.is_some(),
+                binds: binding == Some(explained.limit),
                 cost: counter.map(|reading| reading.cost),
                 pays: is_charged && is_active_link,
                 reserved,
@@ -244,29 +204,6 @@ fn applicability_text(part: &Applicability, counter: Option<&Reading>) -> String
         ),
         None => part.to_string(),
     }
-}
-
-/// Peeks at `charges` in chain order, as the engine requires, and maps the results back to the
-/// original order.
-fn peek_by_rank(
-    port: &AdminPort,
-    charges: &[Charge],
-    now: Now,
-    readings: &mut Vec<Reading>,
-) -> Result<Decision, Refusal> {
-    let mut positions: Vec<usize> = (0..charges.len()).collect();
-    positions.cold_sort_by_key(|at| {
-        (charges[*at].on.chain_position().map_or(0, |position| position.rank), *at)
-    });
-    let ranked: Vec<Charge> = positions.iter().map(|at| charges[*at]).collect();
-
-    let state = port.service.state();
-    let decision =
-        state.peek(&ranked, &state.table().pin(), &mut DecisionClock::at(now), readings)?;
-    for (at, reading) in positions.iter().zip(readings.clone()) {
-        readings[*at] = reading;
-    }
-    Ok(Decision { binding: decision.binding.map(|binding| positions[binding]), ..decision })
 }
 
 fn limit_charge(explained: &LimitExplanation) -> Option<Charge> {

@@ -111,7 +111,8 @@ fn resolve(
     scratch: &mut Scratch,
 ) -> Option<(Option<u16>, Vec<NamedCharge>)> {
     let (mut charges, mut limits) = (Vec::new(), Vec::new());
-    let resolved = handle.resolve(request, context, scratch, &mut charges, &mut limits).ok()?;
+    let resolved =
+        handle.resolve_matching(request, context, scratch, &mut charges, &mut limits).ok()?;
     let all =
         charges.iter().zip(&limits).map(|(charge, limit)| named_charge(handle, *limit, charge));
     Some((resolved.rule, all.collect()))
@@ -231,7 +232,7 @@ impl<'a> World<'a> {
         let mut limits = Vec::new();
         let mut details = CommandDetails::default();
         handle.configure_payment_totals(&self.state, now.utc);
-        match handle.resolve(request, &context, scratch, &mut charges, &mut limits) {
+        match handle.resolve_matching(request, &context, scratch, &mut charges, &mut limits) {
             Ok(resolved) => {
                 let ruled = handle.rules.decision(&resolved, now);
                 let decision =

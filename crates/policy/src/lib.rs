@@ -9,7 +9,8 @@
 //! 3. `runtime/` serves requests from those tables. [`Handle::resolve`] finds the limits that apply
 //!    to a request, and produces one charge for each: the counter's key, the quota and the cost.
 //! 4. The engine decides, applying all of the request's charges or none.
-//! 5. [`Handle::render`] turns the decision into a status, headers and a body.
+//! 5. [`Handle::finish`] completes the decision for free requests and for blocks that end.
+//! 6. [`Handle::render`] turns the decision into a status, headers and a body.
 //!
 //! `test_runner` runs a policy's `[[test]]` tables against the real engine. `runtime/` may import
 //! `text/`, and `compile/` may import both, but never the reverse. `tests/tidy.rs` enforces this.
@@ -133,8 +134,13 @@ pub use runtime::limit::scratch::Scratch;
 pub use runtime::limit::{Alerts, ChainRole, Charging, Limit, Retention, UnusableValue};
 pub use runtime::matching::rules::{Rule, Rules};
 pub use runtime::render::{ContentType, RenderedReply, ReplyWriter, Requester};
+pub use runtime::resolving::amendment::Amendment;
+pub use runtime::resolving::call::{
+    Action, Call, ResolvedCall, ResolvedCheck, Waiting, WithRequest,
+};
 pub use runtime::resolving::facts::AccountAndTier;
-pub use runtime::resolving::resolve::{Price, ResolvedReport, SkippedLimit, follow_up_amounts};
+pub use runtime::resolving::request_rate::RequestRate;
+pub use runtime::resolving::resolve::{SkippedLimit, follow_up_amounts};
 pub use runtime::templates::structured::window_secs;
 pub use test_runner::report::{TestFailure, TestOutcome, TestReport, render_report};
 pub use text::amount::{Measure, format_duration};

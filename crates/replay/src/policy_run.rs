@@ -8,10 +8,9 @@ use std::collections::BTreeSet;
 
 use tollkeeper_engine::charge::{Charge, Effect};
 use tollkeeper_engine::decision::Verdict;
-use tollkeeper_engine::delay::MaxDelay;
 use tollkeeper_policy::{
-    Handle, Mode, OverrideRecord, Policy, REQUESTS, Request, ResolveError, Resolved, RuleEffect,
-    Scratch, SlotUse, ValueProblem,
+    Action, Amendment, Call, Handle, Mode, OverrideRecord, Policy, REQUESTS, Request, ResolveError,
+    Resolved, ResolvedCheck, RuleEffect, Scratch, SlotUse, ValueProblem, Waiting,
 };
 
 use crate::ReplayError;
@@ -233,22 +232,13 @@ impl<'p> PolicyRun<'p> {
             self.resolve_check(finished_request, start)?
         };
 
-        let Buffers { scratch, charges, limits, report_charges, report_limits, .. } =
-            &mut self.buffers;
-        handle.limits().apply_delays(MaxDelay::MAX, charges, limits);
-
         if has_reports {
+            let Buffers { scratch, report_charges, report_limits, .. } = &mut self.buffers;
             let context = self.customers.context_at(start + logged.duration());
+            let report = Call::new(*finished_request, Action::Amend(Amendment::REPORT));
             // Errors are ignored: a server rejects a report that lacks an attribute, and also
             // charges nothing.
-            let _ = handle.resolve_report(
-                None,
-                finished_request,
-                &context,
-                scratch,
-                report_charges,
-                report_limits,
-            );
+            let _ = handle.resolve(report, &context, scratch, report_charges, report_limits);
         }
         Ok(resolved)
     }
@@ -284,7 +274,9 @@ impl<'p> PolicyRun<'p> {
             charges.clear();
             limits.clear();
             let context = self.customers.context_at(start);
-            let resolved = self.handle.resolve(request, &context, scratch, charges, limits);
+            let call = Call::new(*request, Action::Check(Waiting::ANY_DELAY));
+            let resolved = self.handle.resolve(call, &context, scratch, charges, limits);
+            let resolved = resolved.map(|call| call.resolved);
 
             let (limit, missing_slot) = match resolved {
                 Ok(Resolved { unusable_attribute: Some(unusable), .. }) => {
@@ -364,7 +356,7 @@ impl<'p> PolicyRun<'p> {
         }
         self.find_customers(request, logged)?;
 
-        let Buffers { charges, limits, report_charges, customers, .. } = &self.buffers;
+        let Buffers { scratch, charges, limits, report_charges, customers, .. } = &mut self.buffers;
         let start = logged.entry.start;
         let resolved_request =
             ResolvedRequest { charges, duration: logged.duration(), report: report_charges };
@@ -373,9 +365,10 @@ impl<'p> PolicyRun<'p> {
         if let Some(range) = &mut self.range {
             range.check(logged.estimated_starts, &resolved_request, decision.verdict)?;
         }
-        if resolved.has_zero_cost {
-            self.handle.limits().mark_zero_cost_allowed(limits, &mut decision, readings);
-        }
+        let check =
+            ResolvedCheck { resolved, charges, limits, with_request: &|_, visit| visit(request) };
+        let context = self.customers.context_at(start);
+        self.handle.finish(check, &context, scratch, &mut decision, readings);
 
         if decision.verdict == Verdict::Allow && decision.delay.get() > 0 {
             self.tally.delayed += 1;

@@ -11,7 +11,7 @@ use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_policy::{Handle, Request, RequestPart, Scratch};
+use tollkeeper_policy::{Action, Handle, Request, RequestPart, Scratch, Waiting};
 use tollkeeper_service::{Attempt, Intent, ItemOutcome, RequestBatch, Service, SharedDecider};
 
 use super::invariants::local_fallback::{Call, CallResponse, Caller, DecidedBy, Route};
@@ -249,8 +249,9 @@ pub(super) fn resolve_charges(service: &Service, call: &Call) -> [Option<Charge>
     let (handle, context) =
         (loaded.policy.find_handle("shop", None).unwrap(), loaded.context(service.now()));
     with_request(handle, call, |request| {
+        let call = tollkeeper_policy::Call::new(request, Action::Check(Waiting::NONE));
         handle
-            .resolve(&request, &context, &mut Scratch::default(), &mut charges, &mut Vec::new())
+            .resolve(call, &context, &mut Scratch::default(), &mut charges, &mut Vec::new())
             .unwrap()
     });
     ["once".to_owned(), format!("{:?}", call.route).to_lowercase()].map(|name| {

@@ -11,7 +11,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::time::{Nanos, UtcTime};
-use tollkeeper_policy::{Handle, Request, RequestPart, Scratch};
+use tollkeeper_policy::{Action, Call, Handle, Request, RequestPart, Scratch, Waiting};
 use tollkeeper_service::{
     Intent, ItemOutcome, RawIdempotencyKey, RequestBatch, Service, SharedDecider,
 };
@@ -192,8 +192,9 @@ pub(super) fn resolve_charges(service: &Service, path: &str, user: User) -> Vec<
     let context = loaded.context(service.now());
     let mut charges = Vec::new();
     with_request(handle, path, user, 1, |request| {
+        let call = Call::new(request, Action::Check(Waiting::NONE));
         handle
-            .resolve(&request, &context, &mut Scratch::default(), &mut charges, &mut Vec::new())
+            .resolve(call, &context, &mut Scratch::default(), &mut charges, &mut Vec::new())
             .unwrap()
     });
     charges

@@ -13,7 +13,9 @@ use tollkeeper_engine::billing::credits::{CreditChange, NewGrant};
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::time::{Nanos, UtcTime};
-use tollkeeper_policy::{CreditChanges, Handle, OperatorChange, Request, RequestPart, Scratch};
+use tollkeeper_policy::{
+    Action, CreditChanges, Handle, OperatorChange, Request, RequestPart, Scratch, Waiting,
+};
 use tollkeeper_service::{
     Intent, ItemOutcome, RawIdempotencyKey, RequestBatch, Service, SharedDecider,
 };
@@ -255,8 +257,9 @@ impl Account {
         let context = loaded.context(service.now());
         let mut links = Vec::new();
         self.with_request(handle, 1, |request| {
+            let call = tollkeeper_policy::Call::new(request, Action::Check(Waiting::NONE));
             handle
-                .resolve(&request, &context, &mut Scratch::default(), &mut links, &mut Vec::new())
+                .resolve(call, &context, &mut Scratch::default(), &mut links, &mut Vec::new())
                 .unwrap()
         });
         links

@@ -15,7 +15,7 @@ use tollkeeper_engine::reservation::{
 };
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
-use tollkeeper_policy::{Handle, Request, Scratch};
+use tollkeeper_policy::{Action, Call, Handle, Request, Scratch, Waiting};
 use tollkeeper_service::{Intent, ItemOutcome, RequestBatch, Service};
 
 use super::clients::{ReplyReceiver, Tally};
@@ -81,7 +81,8 @@ pub(super) fn resolve_charges(service: &Service, path: &str, user: usize, now: N
     let (loaded, mut charges) = (service.loaded(), Vec::new());
     let (till, context) = (loaded.policy.find_handle("till", None).unwrap(), loaded.context(now));
     with_request(till, path, user, |request| {
-        till.resolve(request, &context, &mut Scratch::default(), &mut charges, &mut Vec::new())
+        let call = Call::new(*request, Action::Check(Waiting::NONE));
+        till.resolve(call, &context, &mut Scratch::default(), &mut charges, &mut Vec::new())
             .unwrap()
     });
     charges

@@ -12,7 +12,7 @@ use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_policy::{Handle, Request, Scratch};
+use tollkeeper_policy::{Action, Call, Handle, Request, Scratch, Waiting};
 use tollkeeper_service::{
     Attempt, CheckError, Intent, ItemOutcome, PermitWaits, RequestBatch, Service, SharedDecider,
     Ticket, WaitBound,
@@ -141,7 +141,8 @@ impl Check {
             (loaded.policy.find_handle("work", None).unwrap(), loaded.context(service.now()));
         self.with_request(handle, |request| {
             let scratch = &mut Scratch::default();
-            handle.resolve(request, &context, scratch, &mut charges, &mut Vec::new()).unwrap()
+            let call = Call::new(*request, Action::Check(Waiting::NONE));
+            handle.resolve(call, &context, scratch, &mut charges, &mut Vec::new()).unwrap()
         });
         charges.into_iter().find(|charge| &handle.limit(charge.limit).unwrap().name[..] == name)
     }

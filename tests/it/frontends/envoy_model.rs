@@ -11,6 +11,7 @@ use tollkeeper_testkit::{Directory, command, run};
 
 use crate::frontends::http_and_redis::serve_policy;
 use crate::support::grpc_client::{Call, Client, Descriptor, Number, OK, descriptor};
+use crate::support::random::Random;
 
 /// Names that mean something in a policy or in a call, and names that no attribute can have.
 const KEYS: &str = "user path method tier account limit permit settle report descriptor class route \
@@ -27,26 +28,6 @@ const VALUES: [&str; 26] = [
 const PATTERNS: [&str; 9] = ["*", "a*", "*a", "/api/*", "/api*", "/*/x*", "10.*", "G*T", "*:*1"];
 
 const NAMES: [&str; 4] = ["one", "two", "never", "a name"];
-
-/// SplitMix64.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, end: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        (mixed ^ (mixed >> 31)) as usize % end
-    }
-
-    fn one_in(&mut self, times: usize) -> bool {
-        self.below(times) == 0
-    }
-
-    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
-        choices[self.below(choices.len())]
-    }
-}
 
 type Entries = Vec<(&'static str, &'static str)>;
 

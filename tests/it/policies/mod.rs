@@ -6,5 +6,6 @@ mod error_messages;
 mod history;
 mod large_policy;
 mod rollback;
+mod same_results;
 mod shorter_keep;
 mod text_handling;

@@ -5,3 +5,4 @@ pub(crate) mod browser;
 pub(crate) mod grpc_client;
 pub(crate) mod hung_disks;
 pub(crate) mod link_proxies;
+pub(crate) mod random;

@@ -138,7 +138,7 @@ pub(super) fn error_code(error: &CheckError) -> Code {
         CheckError::Resolve(ResolveError::BadAttribute { .. }) => Code::BadAttribute,
         CheckError::Resolve(ResolveError::CostTooLarge { .. }) => Code::BadCost,
         CheckError::Resolve(ResolveError::TooManyLimits { .. }) => Code::TooManyItems,
-        CheckError::Resolve(ResolveError::UnknownPayer { .. }) | CheckError::LimitOff => {
+        CheckError::Resolve(ResolveError::UnknownPayer { .. } | ResolveError::LimitOff) => {
             Code::BadLimit
         }
         CheckError::OtherApi => Code::Forbidden,

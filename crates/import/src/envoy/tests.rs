@@ -4,7 +4,9 @@ use proptest::prelude::*;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::time::UtcTime;
 use tollkeeper_policy::testing::compile_text;
-use tollkeeper_policy::{AttributeSlot, Context, Policy, Request, Scratch, Source};
+use tollkeeper_policy::{
+    Action, AttributeSlot, Call, Context, Policy, Request, Scratch, Source, Waiting,
+};
 
 use super::*;
 
@@ -227,8 +229,9 @@ proptest! {
         let values: Vec<Option<&[u8]>> = handle.slots().iter().map(|slot| Some(of_slot(slot).as_bytes())).collect();
         let request = Request { values: &values, costs: &[] };
         let (mut charges, context) = (Vec::new(), Context::at(UtcTime::from_nanos(0)));
+        let call = Call::new(request, Action::Check(Waiting::NONE));
         handle
-            .resolve(&request, &context, &mut Scratch::default(), &mut charges, &mut Vec::new())
+            .resolve(call, &context, &mut Scratch::default(), &mut charges, &mut Vec::new())
             .unwrap();
         let charged: Vec<u64> = charges.iter().map(|charge| charge.quota.limit()).collect();
         let best = distinct

@@ -215,7 +215,7 @@ fn another_answer_keeps_keys_layouts_and_usage() {
         let (mut charges, mut limits) = (Vec::new(), Vec::new());
         let (context, scratch) = (Context::default(), &mut Scratch::default());
         policy.handles()[0]
-            .resolve(&request, &context, scratch, &mut charges, &mut limits)
+            .resolve_matching(&request, &context, scratch, &mut charges, &mut limits)
             .unwrap();
         charges.iter().map(|charge| (charge.key, charge.quota, charge.cost)).collect::<Vec<_>>()
     };

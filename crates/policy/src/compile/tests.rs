@@ -581,7 +581,9 @@ fn charges(policy: &Policy, class: Option<&str>, values: &[Option<&[u8]>]) -> Ve
     let (mut charges, mut limits) = (Vec::new(), Vec::new());
     let request = Request { values, costs: &[] };
     let context = Context::at(UtcTime::from_nanos(0));
-    handle.resolve(&request, &context, &mut Scratch::default(), &mut charges, &mut limits).unwrap();
+    handle
+        .resolve_matching(&request, &context, &mut Scratch::default(), &mut charges, &mut limits)
+        .unwrap();
     charges
 }
 

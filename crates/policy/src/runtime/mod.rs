@@ -14,7 +14,7 @@
 //! | [`limit`] | one limit: its key, quota, cost, overrides and charge |
 //! | [`templates`] | templates for reply headers and bodies |
 //! | [`handle`] | the compiled tables of one API or class |
-//! | [`resolving`] | from a request to its charges |
+//! | [`resolving`] | from a call to its charges, and from a decision to its result |
 //! | [`render`] | from a decision to its reply |
 //! | [`inspect`] | operators' queries |
 //! | [`billing`] | fallback chains, payments and totals, which a plain check does not need |

@@ -620,7 +620,7 @@ always.From = '{from.name}.{from.remaining}'
                 let (mut charges, mut limits, mut readings) = (Vec::new(), Vec::new(), Vec::new());
                 let (context, scratch) = (Context::at(now.utc), &mut Scratch::default());
                 let resolved =
-                    handle.resolve(&request, &context, scratch, &mut charges, &mut limits).unwrap();
+                    handle.resolve_matching(&request, &context, scratch, &mut charges, &mut limits).unwrap();
                 let mut clock = DecisionClock::new(|| now);
                 let decision = table.pin().check(&charges, &mut clock, &mut readings).unwrap();
                 handle.render(&resolved, &limits, Requester { request: &request, identities: &Identities::default() }, &decision, &readings, &mut rendered);

@@ -4,8 +4,6 @@
 use tollkeeper_engine::batch::{Command, CommandDetails, Operands, Outcome};
 use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::decision::{Decision, Reading, Refusal, Verdict};
-use tollkeeper_engine::delay::MaxDelay;
-use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::Now;
 
@@ -15,6 +13,8 @@ use crate::runtime::handle::Handle;
 use crate::runtime::render::{RenderedReply, Requester};
 use crate::runtime::request::Request;
 use crate::runtime::resolved::{ResolveError, Resolved};
+use crate::runtime::resolving::amendment::Amendment;
+use crate::runtime::resolving::call::{Action, Call, ResolvedCheck, Waiting};
 use crate::runtime::scratch::Scratch;
 
 use super::error::StepError;
@@ -69,14 +69,14 @@ impl Buffers {
     fn resolve(
         &mut self,
         handle: &Handle,
-        request: &Request<'_>,
+        call: Call<'_>,
         context: &Context<'_>,
     ) -> Result<Resolved, ResolveError> {
         self.charges.clear();
         self.limits.clear();
         self.details.readings.clear();
         let Self { scratch, charges, limits, .. } = self;
-        handle.resolve(request, context, scratch, charges, limits)
+        Ok(handle.resolve(call, context, scratch, charges, limits)?.resolved)
     }
 
     /// Resolves and decides a check, or a reservation if `reserves` is given.
@@ -101,7 +101,11 @@ impl Buffers {
         let request =
             if reservation.is_some() { &Request { costs: &costs, ..*request } } else { request };
 
-        let resolved = match self.resolve(handle, request, at.context) {
+        let action = match &mut reservation {
+            Some((_, step, _)) => Action::Reserve(step),
+            None => Action::Check(Waiting::ANY_DELAY),
+        };
+        let resolved = match self.resolve(handle, Call::new(*request, action), at.context) {
             Ok(resolved) => resolved,
             Err(error @ ResolveError::BadAttribute { .. }) => {
                 let decision = Decision::plain(Verdict::Deny, None, at.now);
@@ -110,42 +114,23 @@ impl Buffers {
             Err(error) => return Err(StepError::UnresolvedRequest { error, handle }),
         };
 
+        let Self { scratch, charges, limits, details, .. } = self;
         let outcome = match (handle.rules.decision(&resolved, at.now), reservation) {
             (Some(decision), _) => Outcome::Decided(decision),
-            (None, Some((name, mut step, reservations))) => {
-                let price_at = |position: usize, charge: &Charge| {
-                    handle.price(self.limits[position], charge, request, at.context)
-                };
-                handle.limits.complete_reservation(
-                    &mut step,
-                    &mut self.charges,
-                    &self.limits,
-                    price_at,
-                );
-                reservations.apply(
-                    name,
-                    &step,
-                    &self.charges,
-                    at.state,
-                    at.now,
-                    &mut self.details,
-                )?
+            (None, Some((name, step, reservations))) => {
+                reservations.apply(name, &step, charges, at.state, at.now, details)?
             }
-            (None, None) => {
-                handle.limits.apply_delays(MaxDelay::MAX, &mut self.charges, &self.limits);
-                at.apply(None, &self.charges, &mut self.details)
-                    .map_err(StepError::RefusedRequest)?
-            }
+            (None, None) => at.apply(None, charges, details).map_err(StepError::RefusedRequest)?,
         };
 
         let Outcome::Decided(mut decision) = outcome else { return Err(StepError::Undecided) };
-        if resolved.has_zero_cost {
-            handle.limits.mark_zero_cost_allowed(
-                &self.limits,
-                &mut decision,
-                &mut self.details.readings,
-            );
-        }
+        let check = ResolvedCheck {
+            resolved: &resolved,
+            charges,
+            limits,
+            with_request: &|_, visit| visit(request),
+        };
+        handle.finish(check, at.context, scratch, &mut decision, &mut details.readings);
         Ok(DecidedRequest { resolved: Ok(resolved), decision })
     }
 
@@ -155,13 +140,10 @@ impl Buffers {
         request: &Request<'_>,
         at: &StepContext<'_>,
     ) -> Result<(), StepError<'h>> {
-        let Self { scratch, charges, limits, details, .. } = self;
-        charges.clear();
-        limits.clear();
-        handle
-            .resolve_report(None, request, at.context, scratch, charges, limits)
+        let call = Call::new(*request, Action::Amend(Amendment::REPORT));
+        self.resolve(handle, call, at.context)
             .map_err(|error| StepError::UnresolvedReport { error, handle })?;
-        at.apply(Some(Amend::AddCost), charges, details)
+        at.apply(Some(Amend::AddCost), &self.charges, &mut self.details)
             .map(drop)
             .map_err(StepError::RefusedAmendment)
     }
@@ -173,76 +155,21 @@ impl Buffers {
         at: &StepContext<'_>,
         step: &AdjustStep,
     ) -> Result<(), StepError<'h>> {
-        let charges = if step.is_single_limit {
-            self.charges_for_single_limit(handle, request, at.context, &step.limit)
-        } else {
-            self.charges_with_fallbacks(handle, request, at.context, &step.limit)
-        };
-        let charges = charges.map_err(|error| StepError::UnresolvedRequest { error, handle })?;
+        let mut named =
+            (0..handle.limits.len() as u16).filter(|at| is_limit_named(handle, *at, &step.limit));
+        let first = named.next().ok_or(StepError::NoCounter)?;
+        let windows = Some(first..named.next_back().unwrap_or(first) + 1);
+        let amendment =
+            Amendment { amend: step.amend, windows, is_single_limit: step.is_single_limit };
+        let call = Call::new(Request { costs: &[], ..*request }, Action::Amend(amendment));
+        self.resolve(handle, call, at.context)
+            .map_err(|error| StepError::UnresolvedRequest { error, handle })?;
 
-        let outcome = at.apply(Some(step.amend), &charges, &mut self.details);
+        let outcome = at.apply(Some(step.amend), &self.charges, &mut self.details);
         match outcome.map_err(StepError::RefusedAmendment)? {
             Outcome::Amended(0) => Err(StepError::NoCounter),
             _ => Ok(()),
         }
-    }
-
-    /// Returns the request's charges for `limit`, and for the limits after it in a split chain. In
-    /// such a [chain](tollkeeper_engine::chain), each limit (*link*) pays what it can of a cost.
-    fn charges_with_fallbacks(
-        &mut self,
-        handle: &Handle,
-        request: &Request<'_>,
-        context: &Context<'_>,
-        limit: &str,
-    ) -> Result<Vec<Charge>, ResolveError> {
-        self.resolve(handle, request, context)?;
-        let named: Vec<u16> = self
-            .limits
-            .iter()
-            .copied()
-            .filter(|index| is_limit_named(handle, *index, limit))
-            .collect();
-        let reached = self.charges.iter().zip(&self.limits).filter(|(_, index)| {
-            let link = &handle.limits()[usize::from(**index)];
-            let is_later_in_chain = link.chain.is_split && handle.limits.reaches(&named, link);
-            named.contains(*index) || is_later_in_chain
-        });
-        Ok(reached.map(|(charge, _)| *charge).collect())
-    }
-
-    /// Returns the charges for `limit` alone, even if it is blocked or the request's chain ends
-    /// before it.
-    fn charges_for_single_limit(
-        &mut self,
-        handle: &Handle,
-        request: &Request<'_>,
-        context: &Context<'_>,
-        limit: &str,
-    ) -> Result<Vec<Charge>, ResolveError> {
-        let Self { scratch, charges, limits, .. } = self;
-        charges.clear();
-        limits.clear();
-        let indexes = 0..handle.limits().len() as u16;
-        let named: Vec<u16> =
-            indexes.filter(|index| is_limit_named(handle, *index, limit)).collect();
-        handle.resolve_named(&named, request, context, scratch, charges, limits)?;
-
-        let mut limit_charges = Vec::new();
-        for (charge, index) in charges.iter().zip(&*limits) {
-            if !named.contains(index) {
-                continue;
-            }
-            let mut quota = charge.quota;
-            // A blocked quota has no window. If the limit keeps totals, substitute a quota that
-            // counts in the current window and never denies.
-            if let Quota::Blocked(_) = quota {
-                let link = &handle.limits()[usize::from(*index)];
-                quota = handle.counting_quota(link, request, context, scratch).unwrap_or(quota);
-            }
-            limit_charges.push(Charge { quota, ..*charge });
-        }
-        Ok(limit_charges)
     }
 
     /// Returns the units that `limit` had left after the most recent request, or `None` if the

@@ -51,7 +51,13 @@ fn charges(api: &str, path: &str, value: Option<&str>) -> Result<Vec<Charged>, S
     let resolved =
         handle.slots.with_attributes(&Request { values: &values, costs: &[] }, |request| {
             let scratch = &mut Scratch::default();
-            handle.resolve(request, &Context::default(), scratch, &mut charges, &mut Vec::new())
+            handle.resolve_matching(
+                request,
+                &Context::default(),
+                scratch,
+                &mut charges,
+                &mut Vec::new(),
+            )
         });
     resolved.map_err(|error| error.describe(handle).to_string())?;
     Ok(charges

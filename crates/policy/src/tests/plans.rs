@@ -108,7 +108,7 @@ impl Shop {
         let context =
             Context { overrides: Some(self.overrides.compiled()), ..Context::at(self.now.utc) };
         let scratch = &mut Scratch::default();
-        handle.resolve(&request, &context, scratch, &mut charges, &mut limits).unwrap();
+        handle.resolve_matching(&request, &context, scratch, &mut charges, &mut limits).unwrap();
         let explained = handle.explain(&request, &context, scratch).unwrap().limits;
         for found in explained {
             let resolved =

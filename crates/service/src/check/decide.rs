@@ -18,7 +18,7 @@ use tollkeeper_engine::growth_budget::GrowthBudget;
 use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::time::Now;
 use tollkeeper_platform::metrics::cells::{self, Protocol, WorkerCells};
-use tollkeeper_policy::{OperatorChange, Scratch, SetCounter, SetCounters};
+use tollkeeper_policy::{Context, OperatorChange, Scratch, SetCounter, SetCounters};
 
 use crate::observe::activity::OffenderRecorder;
 use crate::observe::denial_spans::DenialRecorder;
@@ -274,9 +274,7 @@ impl Decider {
         if has_zero_cost || requests.has_any_fallback_charges() {
             cold_path();
             for index in run.clone() {
-                if let Some(outcome) = requests.item(index).counted_outcome() {
-                    requests.mark_zero_cost_allowed(loaded, index, outcome);
-                }
+                requests.finish_check(index, loaded, |_| Context::default(), &mut self.scratch);
                 if requests.has_fallback_charges(index) {
                     self.service.local_fallback().finish_without_capacity(requests, index, *now);
                 }
@@ -290,14 +288,16 @@ impl Decider {
         if self.service.state.totals().is_in_use() {
             complete_totals(&self.service, &mut self.scratch, requests, run.clone(), loaded);
         }
-        // This step comes last, because only the response may depend on it.
+        // Only the response may depend on when a block ends, so denials are finished with the
+        // overrides after they have been recorded.
         if loaded.has_overrides() {
             cold_path();
             for index in run.clone() {
                 if let Some(outcome) = requests.item(index).counted_outcome()
                     && requests.is_denied(outcome)
                 {
-                    requests.add_block_retry_times(loaded, index, outcome, &mut self.scratch);
+                    let context = |now| loaded.context(now);
+                    requests.finish_check(index, loaded, context, &mut self.scratch);
                 }
             }
         }

@@ -25,12 +25,6 @@ pub enum CheckError {
     /// There is no quorum, and an operator's outage override fails closed.
     #[error("the cluster has no majority, and an operator has closed the API")]
     DeniedByOutageOverride,
-    /// Caller: a refund targets the totals of a limit that is off.
-    #[error(
-        "the limit is off for this key, so this call has refunded nothing: send it again once \
-         the limit is on, with the same request id if it has one"
-    )]
-    LimitOff,
     /// Caller: the reservation or permit belongs to an API that the principal may not use.
     #[error("the reservation or permit belongs to an API that this principal may not use")]
     OtherApi,
@@ -61,7 +55,9 @@ impl CheckError {
             Self::Resolve(ResolveError::BadAttribute { .. }) => "BAD_ATTRIBUTE",
             Self::Resolve(ResolveError::CostTooLarge { .. }) => "BAD_COST",
             Self::Resolve(ResolveError::TooManyLimits { .. }) => "TOO_MANY_ITEMS",
-            Self::Resolve(ResolveError::UnknownPayer { .. }) | Self::LimitOff => "BAD_LIMIT",
+            Self::Resolve(ResolveError::UnknownPayer { .. } | ResolveError::LimitOff) => {
+                "BAD_LIMIT"
+            }
             Self::Refused(Refusal::TableFull { .. } | Refusal::TooManyReservations) => "TABLE_FULL",
             Self::Refused(Refusal::TooManyCharges { .. }) => "TOO_MANY_ITEMS",
             Self::Refused(Refusal::ConflictingQuotas | Refusal::BadLease { .. }) => "BAD_LIMIT",
@@ -137,13 +133,13 @@ impl CheckError {
                 ResolveError::CostTooLarge { .. }
                     | ResolveError::TooManyLimits { .. }
                     | ResolveError::UnknownPayer { .. }
+                    | ResolveError::LimitOff
             ) | Self::Refused(
                 Refusal::BadLease { .. }
                     | Refusal::NoGrant
                     | Refusal::ReservationEnded
                     | Refusal::UnknownMeter
             ) | Self::BadId(SessionError::Reused)
-                | Self::LimitOff
                 | Self::OtherApi
         )
     }

@@ -22,15 +22,11 @@ mod outcome;
 
 mod no_capacity;
 
-mod amendment;
-
 mod change;
 
 mod fingerprint;
 
 mod api_restrictions;
-
-mod request_rate;
 
 mod wait_stage;
 
@@ -66,13 +62,11 @@ pub use item::{Attempt, Intent, Item};
 pub(super) use item::{ItemStage, Operation};
 pub(super) use no_capacity::RefusedItem;
 pub use outcome::{ItemOutcome, LogPosition, PartOutcome};
-pub use request_rate::RequestRate;
 pub use resolve::ServiceView;
+pub use tollkeeper_policy::RequestRate;
+pub(super) use tollkeeper_policy::WithRequest;
 pub(super) use wait_stage::{NextAttempt, WaitStage};
 pub use waiting::Ticket;
-
-/// A callback that lends the request behind the charge at a given index to a visitor.
-pub(super) type WithRequest<'a> = &'a dyn Fn(usize, &mut dyn FnMut(&Request<'_>));
 
 /// Buffers that have grown beyond this size are not reused.
 const REUSED_BYTES_MAX: usize = 256 * 1024;
@@ -372,7 +366,6 @@ impl Requests {
         id: Option<RequestId>,
     ) -> usize {
         let part = self.inputs.store(handle, &part.request, part.limits);
-        self.inputs.parts[part].is_report = amend == Amend::AddCost;
         let operation =
             Operation::Amend { part, limit, windows: 1, is_single_limit: false, amend, id };
         self.push(operation, handle.number())

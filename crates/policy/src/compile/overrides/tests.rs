@@ -46,7 +46,7 @@ fn charges(
     let request = Request { values: &values, costs: &[] };
     let (mut charges, mut limits) = (Vec::new(), Vec::new());
     let scratch = &mut Scratch::default();
-    handle.resolve(&request, context, scratch, &mut charges, &mut limits).unwrap();
+    handle.resolve_matching(&request, context, scratch, &mut charges, &mut limits).unwrap();
     let name = |index: &u16| {
         let limit = &handle.limits()[usize::from(*index)];
         format!("{}.{}", limit.name, limit.window)

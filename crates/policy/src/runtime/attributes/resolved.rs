@@ -24,8 +24,8 @@ pub struct Resolved {
     /// An attribute that a limit in shadow mode needs and cannot use. That limit has no charge, and
     /// would deny the request if it were enforced.
     pub unusable_attribute: Option<UnusableAttribute>,
-    /// Whether the request costs nothing on some limit. If so, the caller must apply
-    /// [`Limits::mark_zero_cost_allowed`](crate::Limits::mark_zero_cost_allowed) to the decision.
+    /// Whether the request costs nothing on some limit. If not,
+    /// [`Handle::finish`](crate::Handle::finish) changes only denials by overrides.
     pub has_zero_cost: bool,
     /// Whether a limit with `keep` or `otherwise` is off for the request, so that totals may miss
     /// it. [`Handle::unbilled_totals`](crate::Handle::unbilled_totals) finds the affected totals.
@@ -118,4 +118,6 @@ pub enum ResolveError {
         /// [`Handle::limits`](crate::Handle::limits).
         limit: u16,
     },
+    /// The caller's refund targets the totals of a limit that is off.
+    LimitOff,
 }

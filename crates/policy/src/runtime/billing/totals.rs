@@ -215,8 +215,7 @@ impl Handle {
     /// Returns a fallback with totals that may have paid for an earlier request like this one, but
     /// that an override has since cut from its chain. `reached` has the limits that the request
     /// reaches now.
-    #[cold]
-    pub fn unreached_payer(
+    pub(in crate::runtime) fn unreached_payer(
         &self,
         request: &Request<'_>,
         reached: &[u16],
@@ -417,8 +416,7 @@ impl Handle {
     ///
     /// Overrides are ignored, because a refund must reach a link even if a block has ended the
     /// chain since that link paid.
-    #[cold]
-    pub fn next_link(
+    pub(in crate::runtime) fn next_link(
         &self,
         charge: &Charge,
         request: &Request<'_>,

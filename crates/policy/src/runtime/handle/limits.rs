@@ -1,9 +1,5 @@
 //! The limits of a handle.
 
-use tollkeeper_engine::charge::{Charge, ChargeOn};
-use tollkeeper_engine::delay::MaxDelay;
-use tollkeeper_engine::time::Nanos;
-
 use crate::runtime::attributes::request::{Facts, LimitLookup};
 use crate::runtime::collections::bit_set::BitSet;
 use crate::runtime::collections::deref_to_slice::deref_to_slice;
@@ -86,17 +82,6 @@ impl Limits {
     #[inline]
     pub fn has_permit_waits(&self) -> bool {
         self.has_permit_waits
-    }
-
-    /// Lets charges on buckets with `delay` wait for that long, but at most `max_delay`. Without
-    /// this call they deny like any other charge. `limits` has the limit index of each charge.
-    pub fn apply_delays(&self, max_delay: Nanos, charges: &mut [Charge], limits: &[u16]) {
-        for (charge, index) in charges.iter_mut().zip(limits) {
-            let Some(limit) = self.get(usize::from(*index)) else { continue };
-            if let Some(delay) = limit.charging.delay {
-                charge.on = ChargeOn::Delay(MaxDelay::new(delay.min(max_delay)));
-            }
-        }
     }
 
     /// Returns whether any limit is in a chain. A prepaid balance counts as a chain.

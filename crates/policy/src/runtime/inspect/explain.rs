@@ -1,8 +1,12 @@
 //! Explains how a request is resolved: whether each limit applies, and with which key and quota.
 //!
-//! Explanations use the same code as [`Handle::resolve`]. This module also finds the rules that
-//! deny a customer, formats resolution errors, and names customers in replays of access logs.
-//! Unlike a server, a replay may show the value of any attribute.
+//! The charges and the error of an explanation come from [`Handle::resolve`]. Resolving stops at a
+//! rule or at the first error, and does not say why a limit has no charge, so this module also
+//! evaluates each limit by itself.
+//!
+//! This module also finds the rules that deny a customer, formats resolution errors, and names
+//! customers in replays of access logs. Unlike a server, a replay may show the value of any
+//! attribute.
 
 use core::fmt;
 
@@ -27,6 +31,7 @@ use crate::runtime::limit::name::append;
 use crate::runtime::limit::overrides::Override;
 use crate::runtime::limit::scratch::Scratch;
 use crate::runtime::matching::rules::RuleScope;
+use crate::runtime::resolving::call::{Action, Call, Waiting};
 use crate::runtime::resolving::partial_request::{PartialRequest, Truth, UnknownPart};
 use crate::text::attribute::Origin;
 use crate::text::keywords::{AnswerFrom, Mode, RuleEffect};
@@ -41,6 +46,14 @@ pub struct Explanation {
     pub account: Option<String>,
     /// One entry for each limit of the handle, in order.
     pub limits: Vec<LimitExplanation>,
+    /// Why the check would not reach the engine, unless a rule decides it.
+    pub error: Option<ResolveError>,
+    /// The check of a caller that accepts any delay. With a `rule` or an `error`, a check of the
+    /// limits that have a charge regardless, whose counters are still of interest.
+    pub resolved: Resolved,
+    pub charges: Vec<Charge>,
+    /// The index of each charge's limit.
+    pub charged_limits: Vec<u16>,
 }
 
 /// Whether a cluster decides a request from quota shares or through the log, and why.
@@ -155,9 +168,15 @@ impl Handle {
         context: &Context<'_>,
         scratch: &mut Scratch,
     ) -> Result<Explanation, ResolveError> {
+        let (mut charges, mut charged_limits) = (Vec::new(), Vec::new());
+        let call = Call::new(*request, Action::Check(Waiting::ANY_DELAY));
+        let check = self.resolve(call, context, scratch, &mut charges, &mut charged_limits);
+        let check = check.map(|check| check.resolved);
+
         let Scratch { route, calendars, .. } = scratch;
         let facts = self.facts(request, context, route)?;
         self.check_indeterminate(None, &facts, context)?;
+        let rule = self.rule_for(&facts, context)?;
 
         let mut cache = RequestCache::new(calendars);
         let mut limits = Vec::new();
@@ -170,15 +189,36 @@ impl Handle {
             });
         }
 
-        if self.limits.has_chains() {
-            self.limits.explain_chains(&facts, context, &mut cache, &mut limits);
+        // An unknown client address fails a limit that would otherwise not match, or have a charge.
+        if let Err(ResolveError::BadAttribute { limit: Some(index), slot, problem }) = check {
+            limits[usize::from(index)].applicability =
+                Applicability::MissingAttribute(self.describe_problem(slot, problem));
         }
 
+        let (resolved, refusing) = match check {
+            Ok(resolved) if rule.is_none() => (resolved, None),
+            _ => {
+                let found =
+                    RequestCharges { count: 0, charges: &mut charges, limits: &mut charged_limits };
+                let refusing =
+                    self.limits.collect_charges(&limits, &facts, context, &mut cache, found);
+                let resolved =
+                    Resolved { count: charges.len(), has_zero_cost: true, ..Resolved::empty(0, 0) };
+                self.apply_waiting(Waiting::ANY_DELAY, &resolved, &mut charges, &charged_limits);
+                (resolved, refusing)
+            }
+        };
+        self.limits.explain_chains(&charges, &charged_limits, refusing, &mut limits);
+
         Ok(Explanation {
-            rule: self.rule_for(&facts, context)?,
+            rule,
             tier: facts.tier_name.map(lossy_text),
             account: facts.account.map(lossy_text),
             limits,
+            error: check.err(),
+            resolved,
+            charges,
+            charged_limits,
         })
     }
 
@@ -348,34 +388,43 @@ impl Handle {
 }
 
 impl Limits {
-    /// Gives the links their chain positions, and marks the fallbacks that no chain reaches.
-    fn explain_chains(
+    /// Appends the charges of the explained limits, with the fallbacks that their chains reach.
+    /// Returns the fallback that would fail the request, if any.
+    fn collect_charges(
         &self,
+        explained: &[LimitExplanation],
         facts: &Facts<'_>,
         context: &Context<'_>,
         cache: &mut RequestCache<'_>,
-        explained: &mut [LimitExplanation],
-    ) {
-        let mut charges = Vec::new();
-        let mut limits = Vec::new();
+        mut collected: RequestCharges<'_>,
+    ) -> Option<u16> {
         for (found, limit) in explained.iter().zip(self) {
             if let Applicability::Charged(charge) = found.applicability
                 && !limit.chain.is_fallback
             {
-                charges.push(charge);
-                limits.push(found.limit);
+                collected.charges.push(charge);
+                collected.limits.push(found.limit);
+                collected.count += 1;
             }
         }
 
-        let request_charges =
-            RequestCharges { count: charges.len(), charges: &mut charges, limits: &mut limits };
-        let refusing = match self.append_links(facts, context, cache, request_charges) {
+        match self.append_links(facts, context, cache, collected) {
             Err(ResolveError::BadAttribute { limit, .. }) => limit,
             Err(ResolveError::CostTooLarge { limit, .. }) => Some(limit),
             _ => None,
-        };
+        }
+    }
 
-        for (found, limit) in explained.iter_mut().zip(self) {
+    /// Gives the links their chain positions, and marks the fallbacks that no chain reaches.
+    fn explain_chains(
+        &self,
+        charges: &[Charge],
+        limits: &[u16],
+        refusing: Option<u16>,
+        explained: &mut [LimitExplanation],
+    ) {
+        let links = explained.iter_mut().zip(self).filter(|(_, limit)| limit.chain.is_in_chain());
+        for (found, limit) in links {
             let would_decide = matches!(
                 found.applicability,
                 Applicability::Charged(_)
@@ -510,6 +559,10 @@ impl fmt::Display for ResolveErrorDisplay<'_> {
                 "`{}` may have paid in place of another limit; specify the limit to adjust",
                 limit_name(limit)
             ),
+            ResolveError::LimitOff => f.write_str(
+                "the limit is off for this key, so this call has refunded nothing: send it again \
+                 once the limit is on, with the same request id if it has one",
+            ),
         }
     }
 }
@@ -551,7 +604,7 @@ mod tests {
                 let explained = handle.explain(&request, &context, scratch).unwrap();
                 let (mut charges, mut limits) = (Vec::new(), Vec::new());
                 let resolved =
-                    handle.resolve(&request, &context, scratch, &mut charges, &mut limits);
+                    handle.resolve_matching(&request, &context, scratch, &mut charges, &mut limits);
                 let charged: Vec<(u16, Charge)> = explained.limits.iter().filter_map(|limit| {
                     let Applicability::Charged(charge) = limit.applicability else { return None };
                     Some((limit.limit, charge))

@@ -96,7 +96,10 @@ impl Rules {
     ///
     /// The check is denied if a rule denies any part. A part that bypasses the limits does not
     /// affect the other parts.
-    pub fn join(&self, parts: impl IntoIterator<Item = Resolved>) -> Option<Resolved> {
+    pub(in crate::runtime) fn join(
+        &self,
+        parts: impl IntoIterator<Item = Resolved>,
+    ) -> Option<Resolved> {
         parts.into_iter().reduce(|all, part| Resolved {
             charges_at: all.charges_at,
             limits_at: all.limits_at,

@@ -18,8 +18,7 @@ impl Handle {
     /// Returns `None` if the request is not blocked, or if waiting does not help.
     ///
     /// The request's [attributes](crate::Slots::with_attributes) must already be extracted.
-    #[cold]
-    pub fn block_end(
+    pub(super) fn block_end(
         &self,
         limit: u16,
         cost: u64,

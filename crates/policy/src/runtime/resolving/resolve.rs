@@ -1,8 +1,8 @@
-//! Turns checks, reports and reservations into charges, one for each limit that applies.
+//! Builds one charge for each limit that applies, which is the first step of [`Handle::resolve`].
 //!
-//! | Entry point | Used for |
+//! | Function | Used for |
 //! | --- | --- |
-//! | [`Handle::resolve`] | A check against every limit that applies |
+//! | [`Handle::resolve_matching`] | A check against every limit that applies |
 //! | [`Handle::resolve_named`] | A check against limits that the caller names |
 //! | [`Handle::resolve_report`] | The outcome of a request that was already served |
 //!
@@ -46,7 +46,6 @@ use crate::runtime::attributes::request::{
 };
 use crate::runtime::attributes::resolved::{ResolveError, Resolved, UnusableAttribute};
 use crate::runtime::handle::Handle;
-use crate::runtime::handle::limits::Limits;
 use crate::runtime::handle::meters::Meters;
 use crate::runtime::limit::Limit;
 use crate::runtime::limit::charge::{ChargeError, Context, RequestCache, RequestCharges};
@@ -57,12 +56,6 @@ use crate::text::keywords::Mode;
 use super::partial_request::{PartialRequest, Truth, UnknownPart};
 
 const _: () = assert!(METERS_MAX <= reservation::METERS_MAX);
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ResolvedReport {
-    pub resolved: Resolved,
-    pub skipped: Vec<SkippedLimit>,
-}
 
 /// A limit that cannot tell whether a report counts, or how much the report costs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,7 +80,7 @@ impl SkippedLimit {
 
 /// The pricing of one limit that a reservation needs, but cannot derive from the limit's charge.
 #[derive(Default)]
-pub struct Price {
+struct Price {
     weights: Weights,
     /// The cost per unit of the meter, or `None` if it can be derived from the charge.
     unit_cost: Option<u64>,
@@ -99,7 +92,7 @@ impl Handle {
     /// Appends a charge for each limit that applies to the request, ordered by limit name and then
     /// by fallback. Appends nothing on error, or if a rule decides the request (see
     /// [`Resolved::rule`]).
-    pub fn resolve(
+    pub(crate) fn resolve_matching(
         &self,
         request: &Request<'_>,
         context: &Context<'_>,
@@ -111,10 +104,9 @@ impl Handle {
         self.resolve_into(request, context, scratch, charges, limits, &mut resolved).copied()
     }
 
-    /// Like [`Self::resolve`], but builds the result in place, which saves a check from copying it.
-    /// `resolved` is unspecified after an error.
+    /// Like [`Self::resolve_matching`], but builds the result in `resolved`.
     #[inline(always)]
-    pub fn resolve_into<'r>(
+    pub(super) fn resolve_into<'r>(
         &self,
         request: &Request<'_>,
         context: &Context<'_>,
@@ -206,11 +198,11 @@ impl Handle {
         Ok(rule)
     }
 
-    /// Like [`Self::resolve`], but charges the limits in `named` regardless of their scopes.
-    /// `named` holds indexes into [`Handle::limits`].
+    /// Like [`Self::resolve_matching`], but charges the limits in `named` regardless of their
+    /// scopes. `named` holds indexes into [`Handle::limits`].
     ///
     /// Rules still take precedence. The request may omit both its method and its path.
-    pub fn resolve_named(
+    pub(crate) fn resolve_named(
         &self,
         named: &[u16],
         request: &Request<'_>,
@@ -306,7 +298,7 @@ impl Handle {
     /// given. Appends nothing on error.
     ///
     /// Rules take precedence, so a request that bypasses the limits is not counted.
-    pub fn resolve_report(
+    pub(super) fn resolve_report(
         &self,
         named: Option<&[u16]>,
         request: &Request<'_>,
@@ -314,7 +306,7 @@ impl Handle {
         scratch: &mut Scratch,
         charges: &mut Vec<Charge>,
         limits: &mut Vec<u16>,
-    ) -> Result<ResolvedReport, ResolveError> {
+    ) -> Result<(Resolved, Vec<SkippedLimit>), ResolveError> {
         let start = Resolved::empty(charges.len(), limits.len());
         self.append_report(named, request, context, scratch, charges, limits)
             .inspect_err(|_| start.discard(charges, limits))
@@ -328,7 +320,7 @@ impl Handle {
         scratch: &mut Scratch,
         charges: &mut Vec<Charge>,
         limits: &mut Vec<u16>,
-    ) -> Result<ResolvedReport, ResolveError> {
+    ) -> Result<(Resolved, Vec<SkippedLimit>), ResolveError> {
         let Scratch { route, calendars, .. } = scratch;
         let facts = self.facts_with_optional_route(request, context, route)?;
         let is_named = named.is_some();
@@ -343,7 +335,7 @@ impl Handle {
         let mut resolved = Resolved { unmatched: false, rule, tier: facts.tier, ..empty };
         let mut skipped = Vec::new();
         if rule.is_some() {
-            return Ok(ResolvedReport { resolved, skipped });
+            return Ok((resolved, skipped));
         }
 
         let mut cache = RequestCache::new(calendars);
@@ -401,7 +393,7 @@ impl Handle {
 
         resolved.count = charges.len() - resolved.charges_at;
         resolved.has_skipped = !skipped.is_empty();
-        Ok(ResolvedReport { resolved, skipped })
+        Ok((resolved, skipped))
     }
 
     /// Returns the attribute that prevents `limit` from using the report, if any.
@@ -488,16 +480,14 @@ impl Handle {
             && matches!(limit.capacity.quotas.find(facts), Ok(Some(Some(_))))
     }
 
-    /// Returns the pricing of a reservation for the limit at index `limit`. `charge` is that
-    /// limit's charge for the request.
-    pub fn price(
+    /// Returns the pricing of a reservation on `limit`, where the request has `charge`.
+    fn price(
         &self,
-        limit: u16,
+        limit: &Limit,
         charge: &Charge,
         request: &Request<'_>,
         context: &Context<'_>,
     ) -> Price {
-        let limit = &self.limits[usize::from(limit)];
         let facts = self.subject_facts(request, context);
         let parts = limit.pricing.summands.iter();
         let parts =
@@ -645,27 +635,28 @@ pub fn follow_up_amounts<'n, N: AsRef<str>>(
     Ok(amounts)
 }
 
-impl Limits {
+impl Handle {
     /// Fills in the terms of a step from [`Meters::begin_reservation`], and rewrites each charge to
     /// cost the minimum that the client accepts. If the table denies these charges, it would deny
     /// the reservation too.
-    ///
-    /// `price_at` returns [`Handle::price`] for a position in `limits`. It is called only for the
-    /// limits that need a price.
-    pub fn complete_reservation(
+    pub(super) fn complete_reservation(
         &self,
         step: &mut Step,
+        request: &Request<'_>,
+        context: &Context<'_>,
         charges: &mut [Charge],
         limits: &[u16],
-        price_at: impl Fn(usize, &Charge) -> Price,
     ) {
         let Step::Reserve { amounts, terms, .. } = step else { return };
         terms.clear();
-        for (position, (charge, limit)) in charges.iter_mut().zip(limits).enumerate() {
-            let limit = &self[usize::from(*limit)];
+        for (charge, limit) in charges.iter_mut().zip(limits) {
+            let limit = &self.limits[usize::from(*limit)];
             let needs_price = limit.pricing.has_weights() || needs_cost_lookup(limit, charge);
-            let Price { weights, unit_cost, is_blocked } =
-                if needs_price { price_at(position, charge) } else { Price::default() };
+            let Price { weights, unit_cost, is_blocked } = if needs_price {
+                self.price(limit, charge, request, context)
+            } else {
+                Price::default()
+            };
 
             let mut limit_terms = ReservationTerms {
                 weights,
@@ -702,8 +693,8 @@ impl Limits {
 }
 
 impl Meters {
-    /// Returns a reserve step without terms, and the costs to resolve the request with. Pass the
-    /// resulting charges to [`Limits::complete_reservation`].
+    /// Returns a reserve step without terms, and the costs to resolve the request with. Pass both
+    /// to [`Handle::resolve`].
     ///
     /// `costs` and `at_least` are indexed by meter. A meter beyond the end of `at_least` must be
     /// reserved in full.

@@ -3,7 +3,7 @@
 //! A free request must pass even if the counter is exhausted, but its reply should still show the
 //! limit's numbers. It is therefore sent to the engine as a shadow charge of cost 0, which consumes
 //! nothing, creates no counter and never denies. After the decision,
-//! [`Limits::mark_zero_cost_allowed`] restores the limit's own mode in the reading.
+//! [`Handle::finish`] restores the limit's own mode in the reading.
 //!
 //! A check that precedes its status is not free if some status has a cost, because the limit must
 //! be able to deny the check. An unlimited limit has nothing to deny, so that check may still omit
@@ -112,7 +112,7 @@ impl Handle {
     ///
     /// `picked` are the limits that were resolved regardless of their scopes, if any. `is_changed`
     /// selects the indexes of the limits that the caller wants to change.
-    pub fn require_metered_keys(
+    pub(super) fn require_metered_keys(
         &self,
         picked: Option<&[u16]>,
         is_changed: &dyn Fn(u16) -> bool,
@@ -149,8 +149,7 @@ impl Limits {
     /// Makes each free charge consistent with any paying charge of the same check on the same
     /// counter, because the engine decides once per counter. `limits` holds the limit of each
     /// charge.
-    #[cold]
-    pub fn merge_zero_cost(&self, charges: &mut [Charge], limits: &[u16]) {
+    pub(super) fn merge_zero_cost(&self, charges: &mut [Charge], limits: &[u16]) {
         for (position, index) in limits.iter().enumerate() {
             let Some(limit) = self.get(usize::from(*index)) else { continue };
             let is_free = |charge: &Charge| limit.pricing.is_zero_cost(charge.effect, charge.cost);
@@ -174,8 +173,7 @@ impl Limits {
 
     /// Marks the readings of free charges as allowed, in their limits' own modes, and reselects the
     /// binding limit of an allowed request. `limits` holds the limit of each reading.
-    #[cold]
-    pub fn mark_zero_cost_allowed(
+    pub(super) fn mark_zero_cost_allowed(
         &self,
         limits: &[u16],
         decision: &mut Decision,

@@ -12,11 +12,13 @@ use tollkeeper_engine::local::{CountMode, LocalCharge, LocalFallback, LocalTime}
 use tollkeeper_engine::rules;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::table::DecisionClock;
-use tollkeeper_engine::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
+use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
 
 use crate::runtime::charge::Context;
 use crate::testing::{Policy, SEED, compile_text};
-use crate::{Handle, Identities, RenderedReply, Request, Requester, Scratch};
+use crate::{
+    Action, Call, Handle, Identities, RenderedReply, Request, Requester, Scratch, Waiting,
+};
 
 /// 2026-12-27T23:58:00Z, so that a day and a week end soon.
 const START: u64 = 1_798_415_880 * SECOND;
@@ -75,10 +77,10 @@ impl<'p> Caller<'p> {
         let mut limits = Vec::new();
         let context = Context::at(now.utc);
         handle.configure_payment_totals(&self.state, now.utc);
-        let resolved = handle
-            .resolve(request, &context, &mut Scratch::default(), &mut charges, &mut limits)
-            .unwrap();
-        handle.limits.apply_delays(Nanos::from_secs(600), &mut charges, &limits);
+        let call = Call::new(*request, Action::Check(Waiting::ANY_DELAY));
+        let scratch = &mut Scratch::default();
+        let resolved =
+            handle.resolve(call, &context, scratch, &mut charges, &mut limits).unwrap().resolved;
         self.grant_once(&charges, now);
         let (decision, readings) = self.decide(&charges, now);
 

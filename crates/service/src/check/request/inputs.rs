@@ -7,9 +7,9 @@ use core::hint::cold_path;
 use core::ops::Range;
 
 use tollkeeper_policy::maxima::SLOTS_MAX;
-use tollkeeper_policy::{Handle, Request, RequestPart, ResolveError, Resolved, SkippedLimit};
-
-use super::RequestRate;
+use tollkeeper_policy::{
+    Handle, Request, RequestPart, RequestRate, ResolveError, Resolved, SkippedLimit,
+};
 
 /// Flat buffers that hold the inputs of all items.
 #[derive(Default)]
@@ -37,8 +37,6 @@ pub(super) struct StoredPart {
     pub(super) costs: Range<usize>,
     /// `None` if the caller named no limits.
     pub(super) picked: Option<Range<usize>>,
-    /// Whether the part reports a request that was already served.
-    pub(super) is_report: bool,
     pub(super) rate: Option<RequestRate>,
     /// `None` until the part is resolved.
     pub(super) resolved: Option<Result<Resolved, ResolveError>>,
@@ -223,12 +221,17 @@ impl Inputs {
         }
 
         let index = self.push_part(presence, values_start, request.costs);
-        self.parts[index].picked = picked.map(|picked| {
-            let from = self.picked.len();
-            self.picked.extend_from_slice(picked);
-            from..self.picked.len()
-        });
+        if let Some(picked) = picked {
+            self.pick(index, picked.iter().copied());
+        }
         index
+    }
+
+    /// Restricts the part at `index` to `limits`.
+    pub(super) fn pick(&mut self, index: usize, limits: impl Iterator<Item = u16>) {
+        let from = self.picked.len();
+        self.picked.extend(limits);
+        self.parts[index].picked = Some(from..self.picked.len());
     }
 
     /// Like [`Self::store`], for values that are already packed.
@@ -261,7 +264,6 @@ impl Inputs {
             values_start,
             costs: costs_start..costs_start + costs.len(),
             picked: None,
-            is_report: false,
             rate: None,
             resolved: None,
         });

@@ -12,8 +12,10 @@ use tollkeeper_engine::reservation::Receipt;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::shares::FlushWait;
 use tollkeeper_engine::time::{Nanos, Now};
-use tollkeeper_engine::timed_block;
-use tollkeeper_policy::{Handle, ReplyWriter, Requester, RuleEffect, Scratch, WhenUnavailable};
+use tollkeeper_policy::{
+    Context, Handle, ReplyWriter, Requester, ResolvedCheck, RuleEffect, Scratch, WhenUnavailable,
+    WithRequest,
+};
 
 use crate::operator::change_queue::NotSaved;
 use crate::{CheckError, LoadedPolicy};
@@ -452,25 +454,31 @@ impl Requests {
         requeued
     }
 
-    /// Marks the limits on which the request costs nothing as allowing it.
-    #[inline(never)]
-    pub(crate) fn mark_zero_cost_allowed(
+    /// Completes the decision of the counted check at `index` with [`Handle::finish`]. `context`
+    /// gets the time at which the check was resolved.
+    pub(crate) fn finish_check<'c>(
         &mut self,
-        loaded: &LoadedPolicy,
         index: usize,
-        outcome: usize,
+        loaded: &LoadedPolicy,
+        context: impl FnOnce(Now) -> Context<'c>,
+        scratch: &mut Scratch,
     ) {
-        if let Operation::Check { resolved: Some(resolved), .. } = &self.items[index].operation
-            && resolved.has_zero_cost
-            && let Some(handle) = self.item(index).handle(loaded)
-            && let Some((decision, readings)) = self.outcomes.decision_mut(outcome)
-        {
-            handle.limits().mark_zero_cost_allowed(
-                &self.limits[resolved.limits()],
-                decision,
-                readings,
-            );
-        }
+        let Self { items, inputs, charges, limits, outcomes, calendar_time, .. } = self;
+        let item = &items[index];
+        let Some(resolved) = item.resolved() else { return };
+        let Some(handle) = loaded.policy.handle(item.handle) else { return };
+        let decided = item.counted_outcome().and_then(|outcome| outcomes.decision_mut(outcome));
+        let Some((decision, readings)) = decided else { return };
+
+        let with_request: WithRequest<'_> = &|position, visit| {
+            let mut parts = inputs.parts[item.parts()].iter();
+            if let Some(part) = parts.find(|part| part.has_charge(item.charges.start + position)) {
+                inputs.with_request(part, visit);
+            }
+        };
+        let check = ResolvedCheck { resolved, charges, limits, with_request };
+        let context = context(calendar_time.unwrap_or(decision.now));
+        handle.finish(check, &context, scratch, decision, readings);
     }
 
     #[inline(always)]
@@ -486,36 +494,6 @@ impl Requests {
             Some(batch::Outcome::Decided(decision) | batch::Outcome::Replayed(decision))
                 if decision.verdict != Verdict::Allow
         )
-    }
-
-    /// Adds the retry time to a denial by a block that expires.
-    #[inline(never)]
-    pub(crate) fn add_block_retry_times(
-        &mut self,
-        loaded: &LoadedPolicy,
-        index: usize,
-        outcome: usize,
-        scratch: &mut Scratch,
-    ) {
-        let Some(handle) = self.item(index).handle(loaded) else { return };
-        let Self { items, inputs, charges, limits, outcomes, calendar_time, .. } = self;
-        let item = &items[index];
-        let Operation::Check { parts, resolved: Some(resolved), .. } = &item.operation else {
-            return;
-        };
-        let Some((decision, readings)) = outcomes.decision_mut(outcome) else { return };
-
-        let context = loaded.context(calendar_time.unwrap_or(decision.now));
-        let mut block_end = |position: usize, reading: &Reading| {
-            let limit = *limits[resolved.limits()].get(position)?;
-            let mut parts = inputs.parts[parts.clone()].iter();
-            let part = parts.find(|part| part.has_charge(item.charges.start + position))?;
-            inputs.with_request(part, |request| {
-                handle.block_end(limit, reading.cost, request, &context, scratch)
-            })
-        };
-        let charges = &charges[item.charges.clone()];
-        timed_block::add_retry_times(decision, charges, readings, &mut block_end);
     }
 
     /// Fails every item that sets counters, because the change could not be written to disk.

@@ -8,22 +8,19 @@
 //! are stored by position, so this works only if the item's [`Handle`] has kept its
 //! [layout](Handle::layout). Otherwise the client gets [`CheckError::StaleHandle`].
 
-use core::hint::cold_path;
 use core::ops::Range;
 
-use tollkeeper_engine::chain;
-use tollkeeper_engine::charge::Charge;
-use tollkeeper_engine::delay::MaxDelay;
 use tollkeeper_engine::table::Pinned;
 use tollkeeper_engine::time::Now;
-use tollkeeper_policy::{Context, Handle, Price, Request, ResolveError, Resolved, Scratch};
+use tollkeeper_policy::{
+    Action, Amendment, Call, Context, Handle, Request, RequestPart, ResolveError, Resolved,
+    ResolvedCall, Scratch, Waiting,
+};
 
 use crate::{CheckError, LoadedPolicy};
 
-use super::amendment::Amendment;
 use super::inputs::Inputs;
-use super::request_rate::unify_quotas;
-use super::waiting::adapt_charges;
+use super::wait_stage::WaitStage;
 use super::{Item, ItemStage, ItemView, Operation, Requests};
 
 /// The policy and the pinned table that a batch of requests is resolved and decided against. A
@@ -75,17 +72,14 @@ impl Requests {
         };
 
         let context = &loaded.context(self.calendar_time_for(handle, loaded, now));
-        let resolved = if is_check {
+        if is_check {
             let count = self.resolve_run(indexes, handle, context, scratch);
             if count > 0 {
                 return index + count;
             }
-            self.resolve_any_check(index, handle, context, scratch).map_err(CheckError::Resolve)
-        } else {
-            self.resolve_amendment(index, handle, context, scratch)
-        };
-        if let Err(error) = resolved {
-            self.items[index].reject_unresolved(error);
+        }
+        if let Err(error) = self.resolve_any(index, handle, context, scratch) {
+            self.items[index].reject_unresolved(CheckError::Resolve(error));
         }
         index + 1
     }
@@ -100,14 +94,14 @@ impl Requests {
         context: &Context<'_>,
         scratch: &mut Scratch,
     ) -> usize {
-        let has_extras =
-            handle.limits().has_chains() || handle.limits().has_delays() || self.has_attempts();
+        let may_wait = handle.limits().has_delays() || self.has_attempts();
         let Self { items, inputs, charges, limits, .. } = self;
         let mut count = 0;
         for item in &mut items[indexes] {
             if !item.is_unresolved_check() || item.handle != handle.number() || item.has_step() {
                 break;
             }
+            let waiting = may_wait.then(|| waiting(item));
             let Operation::Check { parts, resolved, .. } = &mut item.operation else { break };
             let Some(part) = inputs.parts.get_mut(parts.start) else { break };
             if parts.end != parts.start + 1 || part.picked.is_some() || part.rate.is_some() {
@@ -120,8 +114,8 @@ impl Requests {
             let found = part.values(&inputs.text).with_slots(
                 #[inline(always)]
                 |values| {
-                    let request = Request { values, costs };
-                    handle.resolve_into(&request, context, scratch, charges, limits, resolved)
+                    let check = (&Request { values, costs }, waiting.as_ref());
+                    handle.resolve_check(check, context, scratch, charges, limits, resolved)
                 },
             );
             item.charges.end = charges.len();
@@ -130,67 +124,57 @@ impl Requests {
                 Err(error) => {
                     part.resolved = Some(Err(error));
                     item.reject_unresolved(CheckError::Resolve(error));
-                    continue;
                 }
-            }
-            if has_extras {
-                cold_path();
-                if handle.limits().has_chains() {
-                    chain::renumber(&mut charges[item.charges.clone()], 0);
-                }
-                apply_delays(item, handle, charges, limits);
             }
         }
         count
     }
 
+    /// Resolves any check, reservation or amendment. The parts of a check are resolved in order, so
+    /// that their charges are contiguous, up to the first invalid part.
     #[inline(never)]
-    fn resolve_any_check(
+    fn resolve_any(
         &mut self,
         index: usize,
         handle: &Handle,
         context: &Context<'_>,
         scratch: &mut Scratch,
     ) -> Result<(), ResolveError> {
-        self.items[index].charges = self.charges.len()..self.charges.len();
-        self.resolve_together(index, handle, context, scratch)?;
+        let Self { items, inputs, charges, limits, steps, .. } = self;
+        let item = &mut items[index];
+        let parts = item.parts();
+        let is_joined = parts.len() > 1;
+        item.charges = charges.len()..charges.len();
 
-        let item = &self.items[index];
-        match (item.step, item.resolved()) {
-            (Some(step), Some(&resolved)) => {
-                self.complete_reservation(handle, step, item.parts(), resolved, context);
-            }
-            _ => apply_delays(item, handle, &mut self.charges, &self.limits),
+        let mut whole = None;
+        for part in parts.clone() {
+            let action = match (&item.operation, item.step) {
+                (&Operation::Amend { amend, limit, windows, is_single_limit, .. }, _) => {
+                    let windows = limit.map(|first| first..first.saturating_add(windows.into()));
+                    let amendment = Amendment { amend, windows, is_single_limit };
+                    // Billing gaps and the tail must see the limits that the part resolves to.
+                    if let Some(links) = amendment.named_links(handle) {
+                        inputs.pick(part, links);
+                    }
+                    Action::Amend(amendment)
+                }
+                (_, Some(step)) => Action::Reserve(&mut steps[step as usize]),
+                _ => Action::Check(if is_joined { Waiting::NONE } else { waiting(item) }),
+            };
+            whole = Some(resolve_part(inputs, part, action, |call| {
+                handle.resolve(call, context, scratch, charges, limits)
+            })?);
+            item.charges.end = charges.len();
+        }
+
+        if is_joined {
+            let parts = inputs.parts[parts].iter().filter_map(|part| part.resolved?.ok());
+            whole = handle.join(parts, waiting(item), charges, limits);
+        }
+        if let Operation::Check { resolved, .. } = &mut item.operation {
+            *resolved = whole;
         }
         Ok(())
-    }
-
-    /// Resolves an amendment like a check, and then selects the charges that it changes.
-    #[inline(never)]
-    fn resolve_amendment(
-        &mut self,
-        index: usize,
-        handle: &Handle,
-        context: &Context<'_>,
-        scratch: &mut Scratch,
-    ) -> Result<(), CheckError> {
-        let Operation::Amend { part, limit, windows, .. } = self.items[index].operation else {
-            return Ok(());
-        };
-        let has_chains = handle.limits().has_chains();
-        if let Some(first) = limit.filter(|_| has_chains) {
-            let windows = first..first.saturating_add(windows.into());
-            Amendment::new(self, index).select_chain_limit(handle, windows);
-        }
-
-        let from = self.charges.len();
-        let mut resolved = self.resolve_part(part, handle, context, scratch);
-        if has_chains {
-            resolved = resolved.and_then(|found| Amendment::new(self, index).drop_fallbacks(found));
-        }
-        self.items[index].charges = from..self.charges.len();
-        let resolved = resolved.map_err(CheckError::Resolve)?;
-        Amendment::new(self, index).restrict_to_named_limit(handle, resolved, context, scratch)
     }
 
     /// Returns the time to resolve at. Reads the clock at most once for all items, and only if the
@@ -209,112 +193,6 @@ impl Requests {
             }
             None => Now::default(),
         }
-    }
-
-    /// Completes the step of a new reservation with its limits and prices.
-    #[inline(never)]
-    fn complete_reservation(
-        &mut self,
-        handle: &Handle,
-        step: u32,
-        parts: Range<usize>,
-        resolved: Resolved,
-        context: &Context<'_>,
-    ) {
-        let charges = &mut self.charges[resolved.charges()];
-        let limits = &self.limits[resolved.limits()];
-        let price_at = |position: usize, charge: &_| {
-            let at = resolved.limits().start + position;
-            let part = self.inputs.parts[parts.clone()].iter().find(
-                |part| matches!(part.resolved, Some(Ok(part)) if part.limits().contains(&at)),
-            );
-            let Some(part) = part else { return Price::default() };
-            part.values(&self.inputs.text).with_slots(|values| {
-                handle.price(limits[position], charge, &Request { values, costs: &[] }, context)
-            })
-        };
-
-        handle.limits().complete_reservation(
-            &mut self.steps[step as usize],
-            charges,
-            limits,
-            price_at,
-        );
-    }
-
-    /// Resolves a check that has several parts, named limits or its own rate. The parts are resolved
-    /// in order, so that their charges are contiguous, up to the first invalid part.
-    fn resolve_together(
-        &mut self,
-        index: usize,
-        handle: &Handle,
-        context: &Context<'_>,
-        scratch: &mut Scratch,
-    ) -> Result<(), ResolveError> {
-        let parts = self.items[index].parts();
-        let mut chains = 0;
-        for part in parts.clone() {
-            let charges = self.resolve_part(part, handle, context, scratch)?.charges();
-            self.items[index].charges.end = charges.end;
-            if handle.limits().has_chains() {
-                chains = chain::renumber(&mut self.charges[charges], chains);
-            }
-        }
-
-        let joined = handle
-            .rules()
-            .join(self.inputs.parts[parts.clone()].iter().filter_map(|part| part.resolved?.ok()));
-        if let Some(joined) = joined.filter(|_| parts.len() > 1) {
-            let charges = &mut self.charges[joined.charges()];
-            if joined.has_zero_cost {
-                handle.limits().merge_zero_cost(charges, &self.limits[joined.limits()]);
-            }
-            unify_quotas(charges);
-        }
-        if let Operation::Check { resolved, .. } = &mut self.items[index].operation {
-            *resolved = joined;
-        }
-        Ok(())
-    }
-
-    /// Appends the charges of the part at `index` of the inputs.
-    fn resolve_part(
-        &mut self,
-        index: usize,
-        handle: &Handle,
-        context: &Context<'_>,
-        scratch: &mut Scratch,
-    ) -> Result<Resolved, ResolveError> {
-        let Self { inputs, charges, limits, .. } = self;
-        let Inputs { parts, text, costs, picked, skipped, .. } = inputs;
-        let part = &mut parts[index];
-        let resolved = part.values(text).with_slots(|values| {
-            let request = Request { values, costs: &costs[part.costs.clone()] };
-            match part.picked.clone().map(|range| &picked[range]) {
-                named if part.is_report => {
-                    let report = handle
-                        .resolve_report(named, &request, context, scratch, charges, limits)?;
-                    if report.resolved.has_skipped {
-                        skipped.push((index, report.skipped));
-                    }
-                    Ok(report.resolved)
-                }
-                None => handle.resolve(&request, context, scratch, charges, limits),
-                Some(named) => {
-                    handle.resolve_named(named, &request, context, scratch, charges, limits)
-                }
-            }
-        });
-
-        part.resolved = Some(resolved);
-        let resolved = resolved?;
-        if handle.limits().has_chains() {
-            chain::renumber(&mut charges[resolved.charges()], 0);
-        }
-        if let Some(rate) = part.rate {
-            rate.apply(&mut charges[resolved.charges()]);
-        }
-        Ok(resolved)
     }
 }
 
@@ -384,15 +262,35 @@ impl Requests {
     }
 }
 
-/// Lets the limits of a resolved check delay it, if its caller can wait.
-fn apply_delays(item: &Item, handle: &Handle, charges: &mut [Charge], limits: &[u16]) {
-    let Some(resolved) = item.resolved() else { return };
-    let (charges, limits) = (&mut charges[resolved.charges()], &limits[resolved.limits()]);
-    if handle.limits().has_delays() && item.max_delay() != MaxDelay::NONE {
-        handle.limits().apply_delays(item.max_delay().duration(), charges, limits);
-    }
-    if let Some(stage) = item.wait_stage() {
-        adapt_charges(stage, handle, charges);
+/// Passes the part at `index` to `resolve`, and stores the result with the part.
+fn resolve_part(
+    Inputs { parts, text, costs, picked, skipped, .. }: &mut Inputs,
+    index: usize,
+    action: Action<'_>,
+    resolve: impl FnOnce(Call<'_>) -> Result<ResolvedCall, ResolveError>,
+) -> Result<Resolved, ResolveError> {
+    let stored = &mut parts[index];
+    let call = stored.values(text).with_slots(|values| {
+        let request = Request { values, costs: &costs[stored.costs.clone()] };
+        let part = RequestPart { request, limits: stored.picked.clone().map(|all| &picked[all]) };
+        resolve(Call { part, rate: stored.rate, action })
+    });
+
+    *stored.resolved.insert(call.map(|call| {
+        if call.resolved.has_skipped {
+            skipped.push((index, call.skipped));
+        }
+        call.resolved
+    }))
+}
+
+/// Returns how this attempt of a check may wait.
+fn waiting(item: &Item) -> Waiting {
+    let stage = item.wait_stage();
+    Waiting {
+        max_delay: item.max_delay().duration(),
+        defers_always_costs: stage.is_some_and(|stage| stage != WaitStage::Last),
+        omits_retroactive_costs: stage.is_some_and(|stage| stage != WaitStage::First),
     }
 }
 

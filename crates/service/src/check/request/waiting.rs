@@ -205,17 +205,3 @@ impl<'a> ItemView<'a> {
 fn counts_denials(handle: &Handle, charge: &Charge) -> bool {
     handle.limit(charge.limit).is_some_and(|limit| limit.charging.is_always())
 }
-
-/// Changes the charges of a resolved check to those of an attempt.
-pub(super) fn adapt_charges(stage: WaitStage, handle: &Handle, charges: &mut [Charge]) {
-    let may_wait = stage != WaitStage::Last
-        && charges.iter().any(|charge| handle.permit_wait(charge).is_some());
-    for charge in charges {
-        if may_wait && charge.on == ChargeOn::Always {
-            charge.on = ChargeOn::Allow;
-        }
-        if stage != WaitStage::First && charge.on.is_retroactive() {
-            charge.cost = 0;
-        }
-    }
-}

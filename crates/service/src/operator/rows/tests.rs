@@ -8,7 +8,7 @@ use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::time::{Nanos, Now};
 use tollkeeper_platform::clock::Clock;
 use tollkeeper_policy::maxima::{FORMAT_3_OVERRIDES_MAX, OVERRIDES_MAX};
-use tollkeeper_policy::{OperatorRecords, Request, Scratch, Source};
+use tollkeeper_policy::{Action, Call, OperatorRecords, Request, Scratch, Source, Waiting};
 
 use super::*;
 use crate::tests::moment;
@@ -90,7 +90,8 @@ fn quotas(service: &Service, api: &str, name: &str, value: &str) -> Vec<u64> {
     }
     let (request, context) = (Request { values: &values, costs: &[] }, loaded.context(moment()));
     let mut charges = Vec::new();
-    handle.resolve(&request, &context, &mut Scratch::default(), &mut charges, &mut vec![]).unwrap();
+    let call = Call::new(request, Action::Check(Waiting::NONE));
+    handle.resolve(call, &context, &mut Scratch::default(), &mut charges, &mut vec![]).unwrap();
     charges.iter().map(|charge| charge.quota.limit()).collect()
 }
 

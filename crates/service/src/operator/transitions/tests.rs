@@ -13,7 +13,7 @@ use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
 use tollkeeper_platform::clock::Clock;
-use tollkeeper_policy::{Policy, Request, Scratch, Source, parse_time};
+use tollkeeper_policy::{Action, Call, Policy, Request, Scratch, Source, Waiting, parse_time};
 
 use crate::{Author, IdentityName, IdentityValue, LoadedPolicy, Row, Service};
 
@@ -83,9 +83,8 @@ impl Shop {
         let request = Request { values: &values, costs: &[] };
         let context = loaded.context(self.service.now());
         let mut charges = Vec::new();
-        handle
-            .resolve(&request, &context, &mut self.scratch, &mut charges, &mut Vec::new())
-            .unwrap();
+        let call = Call::new(request, Action::Check(Waiting::NONE));
+        handle.resolve(call, &context, &mut self.scratch, &mut charges, &mut Vec::new()).unwrap();
         charges[0]
     }
 

@@ -163,7 +163,7 @@ fn usage_finds_every_counter_that_a_request_is_charged_on() {
             let (mut charges, mut limits) = (Vec::new(), Vec::new());
             (found[0], found[1]) = (Some(method.as_bytes()), Some(path.as_bytes()));
             let request = Request { values: &found, costs: &[] };
-            let _ = handle.resolve(&request, &context, scratch, &mut charges, &mut limits);
+            let _ = handle.resolve_matching(&request, &context, scratch, &mut charges, &mut limits);
             let exact = handle.usage(&request, &context, scratch).counters;
             let mut of_all = found.clone();
             (of_all[0], of_all[1]) = (None, None);

@@ -118,7 +118,7 @@ fn resolve_by_plan(
     scratch: &mut Scratch,
 ) -> Resolution {
     let (mut charges, mut limits) = (Vec::new(), Vec::new());
-    let resolved = handle.resolve(request, context, scratch, &mut charges, &mut limits)?;
+    let resolved = handle.resolve_matching(request, context, scratch, &mut charges, &mut limits)?;
     Ok((format!("{charges:?}"), limits, comparable(handle, resolved)))
 }
 

@@ -43,12 +43,12 @@ fn report(limits: &[&str], attributes: &[(&str, &str)]) -> Outcome {
         names.collect::<Vec<_>>().join(" ")
     };
     match handle.resolve_report(None, &request, &context, scratch, &mut charges, &mut indexes) {
-        Ok(report) if report.resolved.free_status.is_some() && report.skipped.is_empty() => {
+        Ok((resolved, skipped)) if resolved.free_status.is_some() && skipped.is_empty() => {
             Outcome::FreeStatus { charged: names(&indexes) }
         }
-        Ok(report) => {
-            let skipped: Vec<u16> = report.skipped.iter().map(|skip| skip.limit).collect();
-            assert_eq!(report.resolved.has_skipped, !skipped.is_empty());
+        Ok((resolved, skipped)) => {
+            let skipped: Vec<u16> = skipped.iter().map(|skip| skip.limit).collect();
+            assert_eq!(resolved.has_skipped, !skipped.is_empty());
             applied(&names(&indexes), &names(&skipped))
         }
         Err(error) => {

@@ -19,8 +19,13 @@ type Outcome = Result<(Vec<Charge>, Vec<u16>, bool), ResolveError>;
 fn resolve(handle: &Handle, values: &[Option<&[u8]>], costs: &[u64]) -> Outcome {
     let (mut charges, mut limits) = (Vec::new(), Vec::new());
     let request = Request { values, costs };
-    let resolved =
-        handle.resolve(&request, &NOW, &mut Scratch::default(), &mut charges, &mut limits)?;
+    let resolved = handle.resolve_matching(
+        &request,
+        &NOW,
+        &mut Scratch::default(),
+        &mut charges,
+        &mut limits,
+    )?;
     assert_eq!(charges[resolved.charges()].len(), charges.len());
     Ok((charges, limits, resolved.unmatched))
 }
@@ -137,7 +142,8 @@ fn only_an_active_limit_denies_for_a_missing_value() {
         values.map(|values| {
             let (request, scratch) = (Request { values, costs: &[] }, &mut Scratch::default());
             let (mut charges, mut limits) = (Vec::new(), Vec::new());
-            let found = api.resolve(&request, &context, scratch, &mut charges, &mut limits);
+            let found =
+                api.resolve_matching(&request, &context, scratch, &mut charges, &mut limits);
             let found = match found {
                 Ok(resolved) => Ok(resolved.unusable_attribute),
                 Err(ResolveError::BadAttribute { limit, .. }) => Err(limit),
@@ -182,7 +188,8 @@ fn an_error_leaves_the_buffers_unchanged() {
     let (mut charges, mut limits, mut scratch) = (Vec::new(), Vec::new(), Scratch::default());
     let mut add = |values: &[Option<&[u8]>]| {
         let request = Request { values, costs: &[] };
-        let result = handle.resolve(&request, &NOW, &mut scratch, &mut charges, &mut limits);
+        let result =
+            handle.resolve_matching(&request, &NOW, &mut scratch, &mut charges, &mut limits);
         (result.map(|resolved| (resolved.charges(), resolved.limits())), charges.len())
     };
     assert_eq!(add(&[Some(b"u"), Some(b"i")]), (Ok((0..3, 0..3)), 3));

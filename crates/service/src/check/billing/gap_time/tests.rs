@@ -13,7 +13,7 @@ use tollkeeper_engine::key::{Key, Seed};
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 use tollkeeper_platform::clock::Clock;
 use tollkeeper_platform::metrics::cells::Protocol;
-use tollkeeper_policy::{Context, Handle, Policy, Request, Scratch, Source};
+use tollkeeper_policy::{Action, Call, Context, Handle, Policy, Request, Scratch, Source, Waiting};
 
 use crate::check::run_flusher;
 use crate::tests::{Log, moment};
@@ -49,9 +49,8 @@ fn plan_key() -> Key {
     let handle = policy.find_handle("a", Some("all")).unwrap();
     let request = Request { values: &vec![Some(&b"t"[..]); handle.slots().len()], costs: &[] };
     let (context, mut charges) = (Context::at(moment().utc), Vec::new());
-    handle
-        .resolve(&request, &context, &mut Scratch::default(), &mut charges, &mut Vec::new())
-        .unwrap();
+    let call = Call::new(request, Action::Check(Waiting::NONE));
+    handle.resolve(call, &context, &mut Scratch::default(), &mut charges, &mut Vec::new()).unwrap();
     charges[0].key
 }
 

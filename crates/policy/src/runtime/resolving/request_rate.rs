@@ -20,7 +20,6 @@ pub struct RequestRate {
 
 impl RequestRate {
     /// Replaces the quota of each fixed-window charge. Other kinds and blocked keys are unchanged.
-    #[cold]
     pub(super) fn apply(self, charges: &mut [Charge]) {
         let window = Nanos::from_secs(self.window_secs.into());
         for charge in charges {
