@@ -22,10 +22,8 @@ const MIMALLOC_WASTE_BYTES: u64 = 2 << 30;
 const ARENA_BYTES: u64 = 64 << 20;
 
 /// Decided on the first allocation, so the initializer must not allocate.
-static USES_MIMALLOC: LazyLock<bool> = LazyLock::new(|| {
-    let limits = [Resource::As, Resource::Data].map(|resource| getrlimit(resource).current);
-    limits.into_iter().flatten().all(|bytes| bytes >= LIMIT_BYTES_MIN)
-});
+static USES_MIMALLOC: LazyLock<bool> =
+    LazyLock::new(|| lowest_rlimit().is_none_or(|bytes| bytes >= LIMIT_BYTES_MIN));
 
 /// An allocator that forwards to mimalloc or to the system allocator, depending on the rlimits.
 pub struct Allocator;
@@ -83,14 +81,26 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
-/// Tunes glibc's allocator for an rlimit of `limit` bytes. Returns the bytes of address space that
-/// the active allocator may still waste. Must be called before a second thread starts.
+fn lowest_rlimit() -> Option<u64> {
+    [Resource::As, Resource::Data].into_iter().filter_map(|kind| getrlimit(kind).current).min()
+}
+
+/// Returns how many arenas glibc may add under the rlimit: one per GiB.
+fn extra_arenas() -> u64 {
+    lowest_rlimit().unwrap_or(LIMIT_BYTES_MIN) >> 30
+}
+
+/// Returns the address space that the active allocator may map without using it.
+pub(super) fn wasted_bytes() -> u64 {
+    if *USES_MIMALLOC { MIMALLOC_WASTE_BYTES } else { extra_arenas() * ARENA_BYTES }
+}
+
+/// Tunes glibc's allocator, if a low rlimit has selected it. Must be called before a second thread
+/// starts.
 ///
 /// glibc gives threads their own arenas. Each arena reserves 64 MiB, and cannot reuse memory that
 /// was freed in another.
-pub(super) fn constrain_to_limit(limit: u64) -> u64 {
-    // Allow one extra arena per GiB.
-    let extra_arenas = limit.min(LIMIT_BYTES_MIN) >> 30;
+pub(super) fn tune_for_rlimit() {
     #[cfg(target_env = "gnu")]
     if !*USES_MIMALLOC {
         use std::ffi::c_int;
@@ -102,14 +112,12 @@ pub(super) fn constrain_to_limit(limit: u64) -> u64 {
         const M_MMAP_THRESHOLD: c_int = -3;
         const M_ARENA_MAX: c_int = -8;
 
-        mallopt(M_ARENA_MAX, 1 + extra_arenas as c_int);
+        mallopt(M_ARENA_MAX, 1 + extra_arenas() as c_int);
         // By default, both thresholds grow with the largest freed block, so that freed memory is
         // not returned.
         mallopt(M_MMAP_THRESHOLD, 1 << 20);
         mallopt(M_TRIM_THRESHOLD, 2 << 20);
     }
-
-    if *USES_MIMALLOC { MIMALLOC_WASTE_BYTES } else { extra_arenas * ARENA_BYTES }
 }
 
 /// Returns pages that have been free for a second to the operating system, whichever thread freed

@@ -149,6 +149,7 @@ pub fn run(config: &Config, restore: RestoreFrom, ready: fn(&ReadyNode)) -> Resu
         logging::warn!("{}", tollkeeper_platform::macos::DEVELOPMENT_ONLY_WARNING);
     }
 
+    allocator::tune_for_rlimit();
     let config = &with_ipv4_fallback(memory::cap_workers_to_memory(config));
     let setup = Setup::load(config)?;
     match &config.cluster {

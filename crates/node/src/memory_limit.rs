@@ -7,6 +7,7 @@
 use std::path::{Path, PathBuf};
 
 use rustix::process::{Resource, getrlimit};
+use tollkeeper_platform::macos::sysctl_u64;
 
 use super::allocator;
 
@@ -28,46 +29,50 @@ pub(super) struct MemoryLimit {
     pub(super) is_hard: bool,
 }
 
+/// The part of a limit that the budget must stay within.
+#[derive(Clone, Copy)]
+struct SafePart {
+    /// What the limit counts besides the budget.
+    overhead_bytes: u64,
+    /// The percentage of the rest.
+    percent: u64,
+}
+
 impl MemoryLimit {
-    /// Creates a hard limit whose safe budget is `percent` of what is left after subtracting
-    /// `reserved`.
-    fn hard(name: &str, bytes: u64, reserved: u64, percent: u64) -> Self {
-        let safe_bytes = bytes.saturating_sub(reserved) / 100 * percent;
+    fn hard(name: &str, bytes: u64, safe: SafePart) -> Self {
+        let safe_bytes = bytes.saturating_sub(safe.overhead_bytes) / 100 * safe.percent;
         Self { name: name.to_owned(), bytes, safe_bytes, is_hard: true }
     }
 }
 
 /// Returns every limit that can be found, for a node with this many frontend threads.
-///
-/// Also tunes the allocator if an rlimit is set.
 pub(super) fn limits(threads: u64) -> Vec<MemoryLimit> {
     let read = |path: &Path| std::fs::read_to_string(path).ok();
-    let data = getrlimit(Resource::Data).current;
-    let address_space = getrlimit(Resource::As).current;
-    let allocator_overhead =
-        data.into_iter().chain(address_space).min().map_or(0, allocator::constrain_to_limit);
-    let stacks = (threads + BACKGROUND_THREADS) * STACK_BYTES;
-    let mapped = process_status_bytes(&["VmSize"]).unwrap_or_default();
 
     // A cgroup is also charged for socket buffers and dirty file pages.
-    let mut all: Vec<MemoryLimit> = cgroup_limits(&read)
-        .into_iter()
-        .map(|(file, bytes)| MemoryLimit::hard(&format!("the cgroup's {file}"), bytes, 0, 75))
-        .collect();
+    let safe = SafePart { overhead_bytes: 0, percent: 75 };
+    let cgroup = |(file, bytes)| MemoryLimit::hard(&format!("the cgroup's {file}"), bytes, safe);
+    let mut all: Vec<MemoryLimit> = cgroup_limits(&read).into_iter().map(cgroup).collect();
 
     // Rlimits count memory that is mapped, even if it is never touched, such as whole stacks. The
     // address space limit also counts memory-mapped snapshots.
-    all.extend(
-        data.map(|bytes| MemoryLimit::hard("the limit of data (ulimit -d)", bytes, stacks, 80)),
-    );
-    let reserved = stacks + mapped + allocator_overhead;
-    let name = "the limit of address space (ulimit -v)";
-    all.extend(address_space.map(|bytes| MemoryLimit::hard(name, bytes, reserved, 60)));
+    let stacks = (threads + BACKGROUND_THREADS) * STACK_BYTES;
+    let mapped = process_status_bytes(&["VmSize"]).unwrap_or_default() + allocator::wasted_bytes();
+    if let Some(bytes) = getrlimit(Resource::Data).current {
+        let safe = SafePart { overhead_bytes: stacks, percent: 80 };
+        all.push(MemoryLimit::hard("the limit of data (ulimit -d)", bytes, safe));
+    }
+    if let Some(bytes) = getrlimit(Resource::As).current {
+        let safe = SafePart { overhead_bytes: stacks + mapped, percent: 60 };
+        all.push(MemoryLimit::hard("the limit of address space (ulimit -v)", bytes, safe));
+    }
 
     let physical = read("/proc/meminfo".as_ref()).and_then(|text| field_bytes(&text, "MemTotal"));
-    let physical = physical.or_else(|| tollkeeper_platform::macos::sysctl_u64("hw.memsize"));
-    let physical = physical.map(|bytes| MemoryLimit::hard("the machine's memory", bytes, 0, 50));
-    all.extend(physical.map(|limit| MemoryLimit { is_hard: false, ..limit }));
+    if let Some(bytes) = physical.or_else(|| sysctl_u64("hw.memsize")) {
+        let safe = SafePart { overhead_bytes: 0, percent: 50 };
+        let limit = MemoryLimit::hard("the machine's memory", bytes, safe);
+        all.push(MemoryLimit { is_hard: false, ..limit });
+    }
     all
 }
 
