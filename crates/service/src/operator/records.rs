@@ -4,8 +4,8 @@
 //! change, so the result must be deterministic.
 //!
 //! A change to records modifies a copy of the [`LoadedPolicy`] and then publishes the copy, so a
-//! check sees all of the change or none of it. The copy shares the unchanged records, and nothing
-//! iterates over all records under the lock.
+//! check sees all of the change or none of it. The copy shares the unchanged records, so a change
+//! holds the lock only briefly. [`Records::restore`] indexes all overrides under the lock.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -121,7 +121,7 @@ impl Records<'_> {
     }
 
     fn change_records(self, mut change: OperatorChange) -> Result<AppliedChange, ChangeError> {
-        let _state = self.operator.lock();
+        let _guard = self.operator.lock();
         let loaded = self.core.policy.load_full();
 
         let mut changed = loaded.copy();
@@ -178,7 +178,7 @@ impl Records<'_> {
     /// but have no effect.
     pub fn restore(self, records: OperatorRecords) {
         let OperatorRecords { overrides, identities, principals } = records;
-        let _state = self.operator.lock();
+        let _guard = self.operator.lock();
         let mut changed = self.core.policy.load().copy();
         changed.set_overrides(OverrideIndex::new(&overrides, &changed.policy));
         changed.identities = identities;
@@ -191,7 +191,7 @@ impl Records<'_> {
     /// The caller must save both together, because the writer thread will not see the drained
     /// changes. Use [`Self::current`] to only read the records.
     pub fn drain_for_saving(self) -> OperatorState {
-        let _state = self.operator.lock();
+        let _guard = self.operator.lock();
         let unsaved = self.change_queue.lock().map(|mut lock| lock.drain()).unwrap_or_default();
         OperatorState { records: self.current(), unsaved }
     }
@@ -222,7 +222,7 @@ impl Records<'_> {
             return false;
         }
 
-        let _state = self.operator.lock();
+        let _guard = self.operator.lock();
         let loaded = self.core.policy.load_full();
         let mut overrides = loaded.overrides().clone();
         let mut work = 0;
@@ -241,7 +241,7 @@ impl Records<'_> {
     }
 
     fn put_principal(self, principal: Principal) -> Result<AppliedChange, ChangeError> {
-        let _state = self.operator.lock();
+        let _guard = self.operator.lock();
         let loaded = self.core.policy.load_full();
         principal.validate().map_err(InvalidChange::Principal)?;
         for api in &principal.apis {
@@ -265,7 +265,7 @@ impl Records<'_> {
     }
 
     fn remove_principal(self, name: Box<str>) -> Result<AppliedChange, ChangeError> {
-        let _state = self.operator.lock();
+        let _guard = self.operator.lock();
         let mut principals = Principals::clone(&self.core.policy.load().principals);
         let Some(removed) = principals.remove(&name) else {
             return Ok((ChangeResult::PrincipalRemoved(None), PendingSave::default()));
@@ -295,7 +295,7 @@ impl Records<'_> {
 
     fn apply_credit_changes(self, change: CreditChanges) -> Result<AppliedChange, ChangeError> {
         let CreditChanges { at, mut changes } = change;
-        let _state = self.operator.lock();
+        let _guard = self.operator.lock();
         let loaded = self.core.policy.load_full();
         let prepaid = loaded.policy.prepaid_by_series();
         if changes.iter().any(|credit_change| !prepaid.contains_key(&credit_change.series())) {
