@@ -27,9 +27,9 @@ pub const COMMANDS_MAX: usize = 4096;
 
 /// Reserved command indexes that encode a [`GrowthBudget`] in a log entry.
 ///
-/// The leader records the budget as a refusal at one of these indexes, with the budget's maximum in
-/// `keys_max`. Release 0.3.0 understands only the first two indexes, and no maximum. Release 0.4.0
-/// understands the first three.
+/// The leader records the budget as a refusal at one of these indexes, with the budget's maximum as
+/// the word of its shortage, or 0 for no maximum. Release 0.3.0 understands only the first two
+/// indexes, and no maximum. Release 0.4.0 understands the first three.
 pub const GROWTH_BUDGET_INDEXES: [(usize, TotalsHeadroom); 4] = [
     (COMMANDS_MAX, TotalsHeadroom::Known),
     (COMMANDS_MAX + 1, TotalsHeadroom::None),

@@ -3,6 +3,7 @@
 use alloc::vec::Vec;
 use core::fmt;
 use core::hint::cold_path;
+use core::num::NonZeroU64;
 
 use super::charge::{Charge, Effect, LimitId};
 use super::delay::MaxDelay;
@@ -349,12 +350,11 @@ fn first_of_many_with_min_remaining(readings: &[Reading]) -> Option<usize> {
 /// server's fault. The caller must resolve the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    #[error("{}", table_full_message(*.limit, *.keys_max))]
+    #[error("{}", table_full_message(*.limit, *.shortage))]
     TableFull {
         /// The limit that reached its maximum, or `None` for the whole table.
         limit: Option<LimitId>,
-        /// 0 if the memory budget is exhausted.
-        keys_max: u64,
+        shortage: Shortage,
     },
     #[error("a check may have at most {} charges, but has {found}", super::charge::CHARGES_MAX)]
     TooManyCharges { found: usize },
@@ -391,10 +391,45 @@ pub enum Refusal {
     BadLease { found: Nanos },
 }
 
-fn table_full_message(limit: Option<LimitId>, keys_max: u64) -> impl fmt::Display {
+impl Refusal {
+    /// Creates the refusal of a new key by a limit, or by the table, whose cap is `keys_max`.
+    pub(crate) fn at_key_cap(limit: Option<LimitId>, keys_max: u64) -> Self {
+        let keys_max = NonZeroU64::new(keys_max).unwrap_or(NonZeroU64::MIN);
+        Self::TableFull { limit, shortage: Shortage::Keys(keys_max) }
+    }
+}
+
+/// What a full table lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shortage {
+    /// A cap of this many counters was reached.
+    Keys(NonZeroU64),
+    /// The memory budget is exhausted.
+    Memory,
+}
+
+impl Shortage {
+    /// Returns the encoding in a log entry.
+    pub fn to_word(self) -> u64 {
+        match self {
+            Self::Keys(keys_max) => keys_max.get(),
+            Self::Memory => 0,
+        }
+    }
+
+    pub fn from_word(word: u64) -> Self {
+        NonZeroU64::new(word).map_or(Self::Memory, Self::Keys)
+    }
+}
+
+fn table_full_message(limit: Option<LimitId>, shortage: Shortage) -> impl fmt::Display {
     let full = if limit.is_some() { "limit" } else { "table" };
-    fmt::from_fn(move |f| match keys_max {
-        0 => write!(f, "the request needs memory, and the server has reached its --max-memory"),
-        _ => write!(f, "the {full} has its maximum of {keys_max} counters, and this key is new"),
+    fmt::from_fn(move |f| match shortage {
+        Shortage::Memory => {
+            write!(f, "the request needs memory, and the server has reached its --max-memory")
+        }
+        Shortage::Keys(keys_max) => {
+            write!(f, "the {full} has its maximum of {keys_max} counters, and this key is new")
+        }
     })
 }

@@ -4,6 +4,8 @@
 //! leader, or a standalone node, checks its own memory beforehand, and every node applies the
 //! command with the resulting [`GrowthBudget`].
 
+use core::num::NonZeroU64;
+
 /// The new usage totals for which there is memory, ordered from the most headroom to the least.
 ///
 /// An API can always add totals within its reserve, however full the memory is.
@@ -24,9 +26,9 @@ pub enum TotalsHeadroom {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GrowthBudget {
     pub totals: TotalsHeadroom,
-    /// The state's memory budget, of which totals and idempotency keys each get a part. 0 means
-    /// that no part is nearly full.
-    pub max_bytes: u64,
+    /// The state's memory budget, of which totals and idempotency keys each get a part, or
+    /// `None` if the parts are unbounded.
+    pub max_bytes: Option<NonZeroU64>,
     /// Whether the command is for an account that an operator has recorded.
     pub is_for_account: bool,
     /// Set if it is no longer known whether the command is for a recorded account, as with deferred
@@ -35,20 +37,18 @@ pub struct GrowthBudget {
 }
 
 impl GrowthBudget {
-    pub(crate) const NO_MAX: u64 = 0;
-
     /// A budget that allows no totals beyond the reserves, and has no byte limit.
     pub const NONE: Self = Self {
         totals: TotalsHeadroom::None,
-        max_bytes: Self::NO_MAX,
+        max_bytes: None,
         is_for_account: false,
         may_be_for_account: false,
     };
 
     /// Returns the bytes that a structure may hold if it gets `percent` of the budget. The result
     /// is halved, because a snapshot may need a copy.
-    pub const fn percent_of_max(&self, percent: u64) -> u64 {
-        let max_bytes = if self.max_bytes == Self::NO_MAX { u64::MAX } else { self.max_bytes };
-        max_bytes / 200 * percent
+    #[inline]
+    pub fn percent_of_max(&self, percent: u64) -> u64 {
+        self.max_bytes.map_or(u64::MAX, NonZeroU64::get) / 200 * percent
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! A [`MemoryPlan`] sets memory aside for the process itself, connections, Raft and snapshots. The
 //! remainder is the maximum size of the *state*, which is everything that requests and operators
-//! create. The engine's [`Headroom`](tollkeeper_engine::state::headroom::Headroom) enforces that
-//! maximum, and gives each limit a *reserve*: capacity for counters that no other limit can take.
+//! create. The engine's [`Headroom`] enforces that maximum, and gives each limit a *reserve*:
+//! capacity for counters that no other limit can take.
 //!
 //! [`MemoryBudget`] lowers the maximum at run time in two cases:
 //!
@@ -18,9 +18,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use tollkeeper_engine::state::headroom::{
-    NEW_PERCENT, OperatorRecord, SNAPSHOT_DIVISOR, TIGHT_PERCENT,
-};
+use tollkeeper_engine::state::headroom::{DemandClass, Headroom, MemoryDemand, SNAPSHOT_DIVISOR};
 use tollkeeper_engine::table::Footprint;
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_policy::{LoadErrors, Policy, Source};
@@ -45,9 +43,9 @@ const THREAD_BYTES: u64 = 300_000;
 /// The memory of an idle Raft node. Nearly all of it is openraft's histograms.
 const RAFT_BYTES: u64 = 28_000_000;
 
-/// Resident memory is sampled more often once usage reaches this percentage of the state's maximum,
-/// minus the memory withheld for reserves and billing.
-const WATCH_PERCENT: u64 = 50;
+/// Resident memory is sampled more often once new keys have only this percentage of the state's
+/// maximum left.
+const WATCH_PERCENT: u64 = 30;
 
 /// The smallest state budget that a node can run with.
 pub const STATE_BYTES_MIN: u64 = 2_000_000;
@@ -189,8 +187,8 @@ pub struct MemoryBudget<'a> {
 
 impl MemoryBudget<'_> {
     /// Records the process's anonymous resident bytes, and deducts untracked memory from the
-    /// state's maximum. Returns `true` if usage has reached `WATCH_PERCENT`, in which case the
-    /// caller should sample more often.
+    /// state's maximum. Returns `true` if memory is filling up, in which case the caller should
+    /// sample more often.
     pub fn record_resident(self, resident: u64) -> bool {
         let Some(LocalBudget { plan, client_pool, admin_pool, .. }) = self.budget.local.get()
         else {
@@ -209,8 +207,8 @@ impl MemoryBudget<'_> {
         observed_memory.untracked = resident.saturating_sub(counted);
         self.update_state_max(&observed_memory);
 
-        let headroom = self.core.state.headroom(&table);
-        headroom.used() >= headroom.unreserved(WATCH_PERCENT)
+        let headroom = self.core.state.refresh_headroom(&table);
+        headroom.available(DemandClass::NewKey) <= headroom.percent_of_max(WATCH_PERCENT)
     }
 
     pub fn has_untracked(self) -> bool {
@@ -259,20 +257,25 @@ impl MemoryBudget<'_> {
     /// Returns the memory that Redis clients' keys may use: the configured maximum, or less if the
     /// budget requires.
     pub fn redis_bytes_max(self) -> u64 {
-        let setting = self.redis.bytes_max.load(Ordering::Relaxed);
-        setting.min(self.core.state.headroom(&self.core.state.table()).store_bytes_max())
+        self.redis_bytes_within(&self.core.state.headroom(&self.core.state.table()))
     }
 
-    /// Checks that operator records of `kind` may grow by `bytes`.
-    pub fn check_record_capacity(
-        self,
-        kind: OperatorRecord,
-        bytes: u64,
-    ) -> Result<(), NoMemoryForRecords> {
-        self.core.state.budget().set_record_bytes(self.core.loaded().record_bytes());
-        if bytes == 0
-            || self.core.state.headroom(&self.core.state.table()).admits_records(kind, bytes)
-        {
+    /// Like [`Self::redis_bytes_max`], for a caller that is about to write. A flood of Redis keys
+    /// then makes checks pass admission at once.
+    pub(crate) fn refresh_redis_bytes_max(self) -> u64 {
+        self.redis_bytes_within(&self.core.state.refresh_headroom(&self.core.state.table()))
+    }
+
+    fn redis_bytes_within(self, headroom: &Headroom<'_>) -> u64 {
+        self.redis.bytes_max.load(Ordering::Relaxed).min(headroom.store_bytes_max())
+    }
+
+    /// Updates the size of the operators' records, and admits `bytes` more of them in `class`.
+    pub fn admit_records(self, class: DemandClass, bytes: u64) -> Result<(), NoMemoryForRecords> {
+        let state = &self.core.state;
+        state.budget().set_record_bytes(self.core.loaded().record_bytes());
+        let demand = MemoryDemand::from_heap(bytes);
+        if bytes == 0 || state.refresh_headroom(&state.table()).admits(class, demand) {
             return Ok(());
         }
         let stats = self.stats();
@@ -311,7 +314,7 @@ impl MemoryBudget<'_> {
             source: local.source.clone(),
             used: headroom.needed(),
             idle: headroom.used() - headroom.needed(),
-            max: headroom.unreserved(NEW_PERCENT),
+            max: headroom.ceiling(DemandClass::NewKey),
             smallest_node: smallest
                 .filter(|(_, member)| member.planned < local.plan.state)
                 .map(|(node, _)| *node),
@@ -324,7 +327,9 @@ impl MemoryBudget<'_> {
         let used = stats.used + stats.idle;
         // Idle memory counts, but what a past flood left behind must not raise the alarm by itself,
         // because new counters of the same kind can reuse it.
-        let is_near = used > stats.max / NEW_PERCENT * TIGHT_PERCENT && stats.used > stats.idle;
+        let threshold =
+            stats.max / DemandClass::NewKey.percent() * DemandClass::Unchecked.percent();
+        let is_near = used > threshold && stats.used > stats.idle;
         is_near.then(|| {
             format!(
                 "memory is nearly full: counters and other state use {} of {}, and once it is \

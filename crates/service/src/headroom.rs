@@ -19,7 +19,7 @@ use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::rules;
 use tollkeeper_engine::state::State;
-use tollkeeper_engine::state::reserves::Reserve;
+use tollkeeper_engine::state::headroom::Reserve;
 use tollkeeper_engine::table::{LIMITS_MAX, Table};
 use tollkeeper_engine::time::{Nanos, SECOND, Timestamp, UtcTime};
 use tollkeeper_policy::{Handle, Limit, LimitInfo, Policy, WhenUnavailable};

@@ -5,12 +5,14 @@
 //! memory during apply. The leader therefore compares each batch's [`MemoryDemand`] with the
 //! [`Headroom`] before proposing, and records the refusals in the entry.
 
+use std::num::NonZeroU64;
+
 use tollkeeper_engine::batch::{
     COMMANDS_MAX, Command, CommandBatch, GROWTH_BUDGET_INDEXES, Operands,
 };
 use tollkeeper_engine::billing::totals::{TotalsEvent, has_capacity_everywhere};
 use tollkeeper_engine::charge::Charge;
-use tollkeeper_engine::decision::Refusal;
+use tollkeeper_engine::decision::{Refusal, Shortage};
 use tollkeeper_engine::kinds::CounterStorage;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::state::headroom::{Headroom, MemoryDemand};
@@ -52,8 +54,8 @@ pub(super) fn set_growth_budget(
     if let Some((position, _)) =
         GROWTH_BUDGET_INDEXES.into_iter().find(|(_, totals)| *totals == growth_budget.totals)
     {
-        let refusal = Refusal::TableFull { limit: None, keys_max: growth_budget.max_bytes };
-        proposed.refused.push((position as u32, refusal));
+        let shortage = Shortage::from_word(growth_budget.max_bytes.map_or(0, NonZeroU64::get));
+        proposed.refused.push((position as u32, Refusal::TableFull { limit: None, shortage }));
     }
 }
 
@@ -85,6 +87,7 @@ pub(super) fn refuse_without_capacity(
     }
 
     let pinned = table.pin();
+    let mut is_for_account = false;
     for (position, (command, operands @ Operands { charges, .. })) in batch.iter().enumerate() {
         // A check with zero cost creates no counter, and some kinds of limit have no counters.
         let may_charge = matches!(command, Command::Amend { .. } | Command::Reservation { .. });
@@ -100,7 +103,7 @@ pub(super) fn refuse_without_capacity(
 
         let admitted = match refusal {
             Some(refusal) => Err(refusal),
-            None => headroom.admit(command, operands, &pinned, now),
+            None => headroom.admit(command, operands, is_for_account, &pinned, now),
         };
         match admitted {
             Ok(needed) => demand += needed,
@@ -108,7 +111,7 @@ pub(super) fn refuse_without_capacity(
         }
 
         // An `Account` event applies to the next command.
-        headroom.is_for_account = matches!(command, Command::TotalsEvents { .. })
+        is_for_account = matches!(command, Command::TotalsEvents { .. })
             && TotalsEvent::decode(&mut { operands.payload }) == Some(TotalsEvent::Account);
     }
     demand

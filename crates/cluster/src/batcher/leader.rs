@@ -377,7 +377,7 @@ impl LeaderState {
         now: Now,
     ) -> Option<Action> {
         let table = host.state().table();
-        let mut headroom = host.state().headroom(&table);
+        let mut headroom = host.state().refresh_headroom(&table);
         for unapplied in self.demands.iter().take(self.in_flight.entries()) {
             headroom.add(*unapplied);
         }

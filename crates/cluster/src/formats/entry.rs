@@ -11,7 +11,7 @@ use bytes::Bytes;
 use tollkeeper_engine::batch::{ANY_POLICY, COMMANDS_MAX};
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::codec::{ByteReader, ByteWriter};
-use tollkeeper_engine::decision::Refusal;
+use tollkeeper_engine::decision::{Refusal, Shortage};
 use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
 
 use crate::formats::command_batch::skip_checks;
@@ -291,13 +291,13 @@ impl ProposedBatch {
 
         for (position, refusal) in &self.refused {
             // `TableFull` is the only reason for which the leader refuses a command.
-            let (limit, keys_max) = match *refusal {
-                Refusal::TableFull { limit, keys_max } => (limit, keys_max),
-                _ => (None, 0),
+            let (limit, shortage) = match *refusal {
+                Refusal::TableFull { limit, shortage } => (limit, shortage),
+                _ => (None, Shortage::Memory),
             };
             out.write_u32(*position);
             out.write_u32(limit.map_or(u32::MAX, |limit| u32::from(limit.0)));
-            out.write_u64(keys_max);
+            out.write_u64(shortage.to_word());
         }
         out.extend_from_slice(&self.body);
     }
@@ -323,7 +323,8 @@ impl ProposedBatch {
         let refused = (0..refused).map(|_| {
             let position = records.read_u32()?;
             let limit = u16::try_from(records.read_u32()?).ok().map(LimitId);
-            Some((position, Refusal::TableFull { limit, keys_max: records.read_u64()? }))
+            let shortage = Shortage::from_word(records.read_u64()?);
+            Some((position, Refusal::TableFull { limit, shortage }))
         });
         let refused = refused.collect::<Option<_>>().ok_or(Truncated)?;
         let body = split_bytes(bytes, body_bytes)?;

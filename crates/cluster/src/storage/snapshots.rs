@@ -104,7 +104,7 @@ impl IncomingFile {
     /// Checks that this node could install the snapshot.
     fn check(&self, verified: &VerifiedSnapshot) -> Result<(), UnusableSnapshot> {
         let bytes_min = verified.outline().counts.min_memory_bytes();
-        if self.host.state().budget().replica_max().is_some_and(|max| bytes_min > max) {
+        if bytes_min > self.host.state().budget().replica_max() {
             return Err(UnusableSnapshot::TooLarge { bytes_min });
         }
 

@@ -23,7 +23,7 @@ use core::ops::DerefMut;
 use crate::chain::{Payers, are_linked};
 use crate::charge::{Amend, CHARGES_MAX, ChainPosition, Charge};
 use crate::decision::{Decision, Reading, Refusal, Verdict};
-use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
+use crate::growth_budget::GrowthBudget;
 use crate::key::{Key, Seed};
 use crate::kinds::{CounterStorage, finite};
 use crate::metered::{MemorySize, Metered, MeteredGuard, lock};
@@ -35,20 +35,17 @@ use crate::time::{Nanos, Now, WindowTime};
 
 use super::adjustment::LimitAdjustment;
 use super::command::BillingCommand;
-use super::credits::{Balance, CreditLedger, Credits, SavedCredits};
+use super::credits::{CreditLedger, Credits, SavedCredits};
 use super::holds::{CustomerId, SavedHolds};
 use super::payment::{
     AllocationPurpose, CostAllocation, Payments, SplitChain, Statement, customer_of, has_payment,
     is_skipped_link, mark_as_correction, refund_groups, split_chains,
 };
 use super::totals::{
-    ApiMemory, Customer, Gap, GapCause, GapScope, SavedTotals, SeriesId, Span, TotalsEvent,
-    TotalsPosting, Window, to_epoch_secs,
+    Gap, GapCause, GapScope, SavedTotals, SeriesId, Span, TotalsEvent, TotalsPosting, Window,
+    to_epoch_secs,
 };
 use super::totals_store::{Totals, TotalsWriter, saturating_signed};
-
-/// The maximum percentage of memory that is kept free for future grants.
-const GRANTS_RESERVE_PERCENT: u64 = 10;
 
 /// The replicated billing state: usage totals, prepaid balances and holds.
 pub struct Billing {
@@ -652,17 +649,7 @@ impl Billing {
     }
 }
 
-/// The memory that the rest of the state must leave free for billing, in bytes.
-pub(crate) struct MemoryClaim {
-    /// The whole claim, for totals and grants. Includes `unused_reserves`.
-    pub(crate) bytes: u64,
-    /// The unused part of the APIs' reserves for totals.
-    pub(crate) unused_reserves: u64,
-    /// While all totals together are smaller than this, every strict limit has memory for more.
-    pub(crate) ample_totals: u64,
-}
-
-/// Memory use and admission.
+/// Queries for memory admission.
 impl Billing {
     /// Returns the memory of credits and totals, without taking a lock.
     #[inline]
@@ -670,41 +657,8 @@ impl Billing {
         self.credits.bytes() + self.totals.bytes()
     }
 
-    /// Computes the claim for a state of at most `max_bytes`.
-    ///
-    /// `publish` runs with the head of the totals locked, so that an older claim cannot overwrite a
-    /// newer one.
-    pub(crate) fn compute_claim(&self, max_bytes: u64, publish: impl FnOnce(MemoryClaim)) {
-        let growth_budget = GrowthBudget { max_bytes, ..GrowthBudget::default() };
-        let head = self.totals.lock_head();
-        let apis = head.memory_by_api(&growth_budget);
-        let unused = apis.values().map(|memory| memory.reserve.saturating_sub(memory.used)).sum();
-
-        let balances_max = self.credits.bytes() / (Balance::BYTES + Balance::GRANT_BYTES);
-        let for_grants = (balances_max * Balance::GRANT_BYTES)
-            .min(growth_budget.percent_of_max(GRANTS_RESERVE_PERCENT));
-        // Each API's capacity includes the same unclaimed memory, so the sum must be capped.
-        let free = ApiMemory::total_capacity(&growth_budget)
-            .saturating_sub(self.totals.bytes())
-            .max(unused);
-        let for_totals = apis.values().map(ApiMemory::billing_reserve).sum::<u64>().min(free);
-
-        let mut ample = u64::MAX;
-        if !apis.is_empty() {
-            let strict = self.totals.strict_series().filter_map(|id| head.series.get(&id));
-            for memory in strict.filter_map(|series| apis.get(&*series.api)) {
-                let left = memory
-                    .unknown_customer_threshold(TotalsHeadroom::Any)
-                    .saturating_sub(memory.used);
-                // The other half covers the commands that pass between two memory checks.
-                ample = ample.min(self.totals.bytes() + left / 2);
-            }
-        }
-        publish(MemoryClaim {
-            bytes: for_totals + for_grants,
-            unused_reserves: unused,
-            ample_totals: ample,
-        });
+    pub(crate) fn credit_bytes(&self) -> u64 {
+        self.credits.bytes()
     }
 
     /// Returns whether any link of `charge`'s chain has a total for the current window.
@@ -719,39 +673,6 @@ impl Billing {
             self.totals.has_totals(link.key)
                 || link.is_prepaid() && self.credits().balance(link.key).is_some()
         })
-    }
-
-    /// Returns the memory that a new total for `charge` needs, in bytes.
-    ///
-    /// `pending_bytes` have been admitted but are not in use yet. `is_known` returns whether the
-    /// charge may use the memory that is reserved for known customers.
-    ///
-    /// # Errors
-    ///
-    /// Fails if there is no memory for the total.
-    pub(crate) fn admit_total(
-        &self,
-        charge: &Charge,
-        growth_budget: &GrowthBudget,
-        pending_bytes: u64,
-        is_known: impl FnOnce() -> bool,
-    ) -> Result<u64, Refusal> {
-        let Some(mut memory) = self.totals.api_memory(charge.limit, growth_budget) else {
-            return Ok(0);
-        };
-        let needed = if is_known() {
-            TotalsHeadroom::Known
-        } else {
-            // Admitted commands that are not applied yet may also be for unknown customers.
-            memory.used += pending_bytes;
-            TotalsHeadroom::Any
-        };
-        if memory.headroom(growth_budget.totals) > needed {
-            return Err(Refusal::TableFull { limit: Some(charge.limit), keys_max: 0 });
-        }
-
-        let first = Customer::bytes_with(1);
-        Ok(if self.totals.has_totals(charge.key) { Customer::growth_max(first) } else { first })
     }
 }
 

@@ -14,6 +14,7 @@ use crate::billing::totals::{
 };
 use crate::billing::totals_store::TotalsWriter;
 use crate::charge::{Amend, Charge, LimitId};
+use crate::decision::{Refusal, Shortage};
 use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
 use crate::key::{Key, Seed};
 use crate::kinds::{Boundaries, Period};
@@ -82,7 +83,7 @@ impl Node {
     fn apply(&self, command: Command, charge: Charge, step: Option<&Step>) -> Outcome {
         let mut batch = CommandBatch::default();
         batch.push(command, Operands { charges: &[charge], step, ..Operands::default() });
-        let refusal = crate::decision::Refusal::TableFull { limit: None, keys_max: 0 };
+        let refusal = Refusal::TableFull { limit: None, shortage: Shortage::from_word(0) };
         let budget = GROWTH_BUDGET_INDEXES.iter().find(|(_, totals)| *totals == self.headroom);
         let refused = &[(budget.unwrap().0 as u32, refusal)];
         let mut outcomes = Outcomes::default();

@@ -16,7 +16,6 @@
 mod commands;
 mod denied_retroactive;
 pub mod headroom;
-pub mod reserves;
 mod share_holders;
 mod snapshot;
 mod wall_time_steps;
@@ -29,6 +28,7 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use core::hint::cold_path;
+use core::num::NonZeroU64;
 use core::ops::{Deref, DerefMut};
 
 use super::batch::{CommandBatch, CommandDetails, GROWTH_BUDGET_INDEXES, Operands, Outcomes};
@@ -97,13 +97,9 @@ pub struct State {
 /// [`GROWTH_BUDGET_INDEXES`], which no command can occupy.
 fn decode_growth_budget(refused: &[(u32, Refusal)]) -> GrowthBudget {
     for (index, totals) in GROWTH_BUDGET_INDEXES {
-        if let Some(Refusal::TableFull { keys_max: max_bytes, .. }) = refusal_at(refused, index) {
-            return GrowthBudget {
-                totals,
-                max_bytes,
-                is_for_account: false,
-                may_be_for_account: false,
-            };
+        if let Some(Refusal::TableFull { shortage, .. }) = refusal_at(refused, index) {
+            let max_bytes = NonZeroU64::new(shortage.to_word());
+            return GrowthBudget { totals, max_bytes, ..GrowthBudget::default() };
         }
     }
     GrowthBudget::default()
@@ -127,7 +123,7 @@ impl State {
         Self {
             seed: *seed,
             table: ArcSwap::from_pointee(Table::new(keys_max, seed)),
-            budget: StateBudget::new(),
+            budget: StateBudget::unlimited(),
             share_holders: ShareHolders::new(),
             sessions: Sessions::new(seed),
             reservations: Box::new(Metered::new(Reservations::new(seed))),

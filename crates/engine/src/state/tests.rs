@@ -314,7 +314,7 @@ proptest! {
                 _ => Command::Check { charges: 1, id },
             };
             if kind == 3 {
-                refused.push((index, Refusal::TableFull { limit: None, keys_max: 1 }));
+                refused.push((index, Refusal::at_key_cap(None, 1)));
             }
             let charges = &charges[..command.charges()];
             batch.push(command, Operands { charges, ..Operands::default() });

@@ -229,10 +229,19 @@ impl Location {
     }
 }
 
+/// New keys must leave the store's size limit divided by this free.
+const NEW_KEYS_DIVISOR: u64 = 8;
+
 /// Returns the size from which the store refuses calls that would only add new keys. The remaining
 /// headroom is for calls that use an existing key.
 pub const fn bytes_for_new_keys(bytes_max: u64) -> u64 {
-    bytes_max - bytes_max / 8
+    bytes_max - bytes_max / NEW_KEYS_DIVISOR
+}
+
+/// Returns a limit under which new keys are accepted up to `size`: the inverse of
+/// [`bytes_for_new_keys`], rounded down.
+pub(crate) const fn limit_for_new_keys(size: u64) -> u64 {
+    size / (NEW_KEYS_DIVISOR - 1) * NEW_KEYS_DIVISOR
 }
 
 /// Returns the size up to which an existing key may grow by a few bytes, so that a counter in a

@@ -116,7 +116,7 @@ impl KeyCounts {
         let overflows = |count: &Count| count.keys().saturating_add(more) > count.keys_max();
         let count = self.limit(limit);
         if overflows(count) {
-            return Err(Refusal::TableFull { limit: Some(limit), keys_max: count.keys_max() });
+            return Err(Refusal::at_key_cap(Some(limit), count.keys_max()));
         }
 
         // The caller does not count requests in flight, so a flood can overshoot the table's cap. A
@@ -125,7 +125,7 @@ impl KeyCounts {
             return Ok(());
         }
         if overflows(&self.total) {
-            return Err(Refusal::TableFull { limit: None, keys_max: self.total.keys_max() });
+            return Err(Refusal::at_key_cap(None, self.total.keys_max()));
         }
         self.check_reserves(limit, more)
     }
@@ -156,7 +156,7 @@ impl KeyCounts {
         if keys.saturating_add(unused) <= self.total.keys_max() {
             return Ok(());
         }
-        Err(Refusal::TableFull { limit: Some(limit), keys_max: self.keys_of(limit).max(1) })
+        Err(Refusal::at_key_cap(Some(limit), self.keys_of(limit)))
     }
 
     pub(super) fn set_reserves(&self, reserves: &BTreeMap<LimitId, u64>) {
@@ -225,10 +225,10 @@ impl KeyCounts {
         }
 
         let is_nearly_full =
-            self.total.add().map_err(|keys_max| Refusal::TableFull { limit: None, keys_max })?;
+            self.total.add().map_err(|keys_max| Refusal::at_key_cap(None, keys_max))?;
         if let Err(keys_max) = self.limit(limit).add() {
             self.total.remove();
-            return Err(Refusal::TableFull { limit: Some(limit), keys_max });
+            return Err(Refusal::at_key_cap(Some(limit), keys_max));
         }
 
         // The new counter is already counted, so pass 0.

@@ -49,11 +49,11 @@ fn a_cap_refuses_new_keys_and_keeps_the_old() {
             .map(|reading| reading.fits)
     };
     assert_eq!(check(1, LimitId(2), 1), Ok(true));
-    let own = Refusal::TableFull { limit: Some(LimitId(2)), keys_max: 1 };
+    let own = Refusal::at_key_cap(Some(LimitId(2)), 1);
     assert_eq!(check(2, LimitId(2), 1), Err(own));
     assert_eq!(check(3, LimitId(1), 1), Ok(true));
     assert_eq!(check(4, LimitId(1), 1), Ok(true));
-    let all = Refusal::TableFull { limit: None, keys_max: 3 };
+    let all = Refusal::at_key_cap(None, 3);
     assert_eq!(check(5, LimitId(1), 1), Err(all));
     assert_eq!(check(1, LimitId(2), 1), Ok(true));
     assert_eq!(check(1, LimitId(2), 1), Ok(false));
@@ -79,7 +79,7 @@ fn a_denied_check_of_several_leaves_no_trace() {
     };
     assert_eq!(check(&[1]), Ok((Verdict::Allow, Some(0))));
     assert_eq!(check(&[2, 1]), Ok((Verdict::Deny, Some(1))));
-    assert_eq!(check(&[2, 3]), Err(Refusal::TableFull { limit: None, keys_max: 2 }));
+    assert_eq!(check(&[2, 3]), Err(Refusal::at_key_cap(None, 2)));
     assert_eq!(table.usage().keys, 1);
     assert_eq!(check(&[2]), Ok((Verdict::Allow, Some(0))));
 }
@@ -98,7 +98,7 @@ fn a_limit_that_a_check_does_not_charge_needs_no_capacity() {
         decision.map(|decision| decision.verdict)
     };
     assert_eq!(check(&[bucket]), Ok(Verdict::Allow));
-    let full = Refusal::TableFull { limit: None, keys_max: 1 };
+    let full = Refusal::at_key_cap(None, 1);
     assert_eq!(check(&[bucket, failures]), Err(full));
     for failures in [Charge { on: ChargeOn::Report, ..failures }, Charge { cost: 0, ..failures }] {
         assert_eq!(check(&[failures]), Ok(Verdict::Allow));

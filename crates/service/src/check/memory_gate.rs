@@ -31,19 +31,6 @@ pub(super) struct MemoryGate {
 }
 
 impl MemoryGate {
-    /// Returns whether this many charges may be applied without an exact check of the headroom.
-    #[inline(always)]
-    fn has_ample_memory(&mut self, state: &State, charges: usize, pinned: &Pinned<'_>) -> bool {
-        if pinned.table().is_tight() {
-            return false;
-        }
-        match self.charges_left.checked_sub(charges) {
-            Some(left) => self.charges_left = left,
-            None => return self.measure_and_adjust(state, pinned),
-        }
-        true
-    }
-
     /// The fast path of [`Self::admit`]. Returns whether this many charges may be applied with
     /// [`Self::growth_budget`], whatever the request. `false` leaves the next
     /// measurement to `admit`.
@@ -60,19 +47,9 @@ impl MemoryGate {
         is_ample
     }
 
-    /// Measures the headroom and schedules the next measurement. Returns whether memory is ample.
-    #[cold]
-    fn measure_and_adjust(&mut self, state: &State, pinned: &Pinned<'_>) -> bool {
-        let headroom = state.headroom(pinned.table());
-        self.growth_budget = headroom.growth_budget();
-        self.charges_left =
-            (headroom.percent_of_max(1) / CHARGE_BYTES).min(CHARGES_PER_MEASUREMENT) as usize;
-        !pinned.table().is_tight()
-    }
-
     /// Refuses `item` if there is no memory for it, and otherwise sets the `budget` that the item is
     /// applied with.
-    #[inline(always)]
+    #[inline]
     pub(super) fn admit<F: FnMut() -> Now>(
         &mut self,
         state: &State,
@@ -94,7 +71,6 @@ impl MemoryGate {
 
     /// Refuses `item` if there is no memory for it. An idempotent replay needs no memory, and is
     /// never refused.
-    #[inline(always)]
     pub(super) fn check_headroom<F: FnMut() -> Now>(
         &mut self,
         state: &State,
@@ -103,26 +79,25 @@ impl MemoryGate {
         clock: &DecisionClock<F>,
         is_for_account: impl FnOnce() -> bool,
     ) -> Result<(), CheckError> {
-        if self.has_ample_memory(state, item.charges().len(), pinned) {
+        let was_tight = pinned.table().is_tight();
+        if !was_tight && let Some(left) = self.charges_left.checked_sub(item.charges().len()) {
+            self.charges_left = left;
             return Ok(());
         }
-        self.check_tight_headroom(state, item, pinned, clock.now(), is_for_account())
-    }
 
-    #[cold]
-    fn check_tight_headroom(
-        &mut self,
-        state: &State,
-        item: ItemView<'_>,
-        pinned: &Pinned<'_>,
-        now: Now,
-        is_for_account: bool,
-    ) -> Result<(), CheckError> {
-        let mut headroom = state.headroom(pinned.table());
+        let mut headroom = state.refresh_headroom(pinned.table());
         self.growth_budget = headroom.growth_budget();
-        headroom.is_for_account = is_for_account;
+        if !was_tight {
+            self.charges_left =
+                (headroom.percent_of_max(1) / CHARGE_BYTES).min(CHARGES_PER_MEASUREMENT) as usize;
+            if !pinned.table().is_tight() {
+                return Ok(());
+            }
+        }
+
+        let now = clock.now();
         let is_completed = || item.id().is_some_and(|id| state.is_completed(id, now.time));
-        match headroom.admit(item.command(), item.operands(), pinned, now) {
+        match headroom.admit(item.command(), item.operands(), is_for_account(), pinned, now) {
             Err(refusal) if !is_completed() => Err(CheckError::Refused(refusal)),
             _ => Ok(()),
         }

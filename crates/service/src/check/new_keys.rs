@@ -7,7 +7,7 @@
 
 use tollkeeper_engine::batch::Outcome;
 use tollkeeper_engine::charge::{Charge, ChargeOn, Effect};
-use tollkeeper_engine::decision::{Decision, Reading, Refusal, Verdict};
+use tollkeeper_engine::decision::{Decision, Reading, Refusal, Shortage, Verdict};
 use tollkeeper_engine::local::LocalTime;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::Now;
@@ -82,7 +82,10 @@ pub(super) fn decide_new_key_item(
     }
     // Only a missing counter hits a key cap, but a refusal from the log may be out of date.
     let is_missing = !service.is_in_cluster()
-        && matches!(error, CheckError::Refused(Refusal::TableFull { keys_max: 1.., .. }));
+        && matches!(
+            error,
+            CheckError::Refused(Refusal::TableFull { shortage: Shortage::Keys(_), .. })
+        );
     if !is_missing && view.pinned.has_counter(charge) {
         return None;
     }

@@ -179,7 +179,7 @@ impl StoreRequest {
         evaluation_mode: EvaluationMode,
     ) -> Option<ClearId> {
         let units = &self.units[self.replied_offset..];
-        let bytes_max = &|| service.memory().redis_bytes_max();
+        let bytes_max = &|| service.memory().refresh_redis_bytes_max();
         let mut evaluator = lock(&service.redis.evaluator);
         evaluator.evaluate(
             &service.state,
@@ -201,8 +201,8 @@ impl StoreRequest {
     ) -> Result<ClearId, SubmitError> {
         if let Some(store) = consensus.early_store() {
             let units = &self.units[self.replied_offset..];
-            match store.evaluate(units, &|| service.memory().redis_bytes_max(), &mut self.response)
-            {
+            let bytes_max = &|| service.memory().refresh_redis_bytes_max();
+            match store.evaluate(units, bytes_max, &mut self.response) {
                 Some(ReplyTiming::Now(ticket)) => self.unconfirmed.add(ticket, store),
                 Some(ReplyTiming::AfterCommit(ticket)) => {
                     if confirm(store, ticket, consensus.proposal_timeout()).await
@@ -228,7 +228,7 @@ impl StoreRequest {
         consensus: &dyn Consensus,
     ) -> Result<ClearId, SubmitError> {
         let rest = &self.units[self.replied_offset..];
-        let bytes_max = service.memory().redis_bytes_max();
+        let bytes_max = service.memory().refresh_redis_bytes_max();
         for _ in 0..ATTEMPTS_MAX {
             let command = Command::Evaluate { bytes: rest.len() as u32, bytes_max };
             match submit(consensus, command, rest.to_vec()).await {

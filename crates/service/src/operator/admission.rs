@@ -3,7 +3,7 @@
 //! The node that receives a change checks the capacity before it applies or proposes the change.
 //! Applying a change never checks, because nodes could reach different results.
 
-use tollkeeper_engine::state::headroom::OperatorRecord;
+use tollkeeper_engine::state::headroom::DemandClass;
 use tollkeeper_policy::maxima::{IDENTITIES_MAX, OVERRIDES_MAX};
 
 use super::growth::{CapacityError, Growth};
@@ -32,11 +32,9 @@ impl Submitter<'_> {
             }
         }
 
-        let kind =
-            if growth.overrides > 0 { OperatorRecord::Override } else { OperatorRecord::Identity };
-        self.memory
-            .check_record_capacity(kind, growth.bytes)
-            .map_err(CapacityError::RecordMemory)?;
+        let class =
+            if growth.overrides > 0 { DemandClass::Override } else { DemandClass::Identity };
+        self.memory.admit_records(class, growth.bytes).map_err(CapacityError::RecordMemory)?;
         Ok(())
     }
 }

@@ -135,7 +135,13 @@ fn data() -> impl Strategy<Value = EntryData> {
     let proposed = (id.clone(), any::<u64>(), refused, batch());
     let proposed = proposed.prop_map(|(id, policy, refused, commands)| {
         let refused = refused.into_iter().map(|(place, limit)| {
-            (place, Refusal::TableFull { limit: limit.map(LimitId), keys_max: 9 })
+            (
+                place,
+                Refusal::TableFull {
+                    limit: limit.map(LimitId),
+                    shortage: Shortage::from_word(u64::from(place % 3)),
+                },
+            )
         });
         ProposedBatch {
             id,

@@ -21,8 +21,8 @@
 //!
 //! A *strict* limit has `keep` and `when_unavailable = "deny"`, and serves nothing that it cannot
 //! bill. Where another limit would serve the request and record a gap, a standalone node or the
-//! leader refuses the command (see `admit_total`). A command that is applied therefore always gets
-//! its total on a strict limit, even if memory has filled up since.
+//! leader refuses the command (see `Headroom::admit`). A command that is applied therefore always
+//! gets its total on a strict limit, even if memory has filled up since.
 
 mod amendments;
 mod deletions;
@@ -41,9 +41,8 @@ use alloc::vec::Vec;
 use core::ops::Deref;
 
 use crate::billing::totals::{
-    ApiMemory, Customer, CustomerPage, Gap, GapCause, GracePeriods, PAGES, RetainedLimit,
-    SavedTotals, SeriesExtensions, SeriesId, Span, Window, has_capacity_everywhere, page_of,
-    to_epoch_secs,
+    Customer, CustomerPage, Gap, GapCause, GracePeriods, PAGES, RetainedLimit, SavedTotals,
+    SeriesExtensions, SeriesId, Span, Window, has_capacity_everywhere, page_of, to_epoch_secs,
 };
 use crate::charge::{Charge, LimitId};
 use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
@@ -357,8 +356,8 @@ impl TotalsWriter {
         series: SeriesId,
         growth_budget: &GrowthBudget,
     ) -> TotalsHeadroom {
-        let is_far_from_full = growth_budget.max_bytes == GrowthBudget::NO_MAX;
-        if is_far_from_full || has_capacity_everywhere(self.bytes(), growth_budget) {
+        if growth_budget.max_bytes.is_none() || has_capacity_everywhere(self.bytes(), growth_budget)
+        {
             return growth_budget.totals;
         }
 
@@ -376,11 +375,6 @@ impl TotalsWriter {
         }
     }
 
-    pub(crate) fn strict_series(&self) -> impl Iterator<Item = SeriesId> {
-        let strict = self.strict.iter().zip(0..).filter(|(flag, _)| flag.load(Ordering::Relaxed));
-        strict.filter_map(|(_, number)| self.series_of(LimitId(number)))
-    }
-
     /// Returns the budget for creating the total of `charge`: the one that the leader `stated`, or
     /// an unlimited one for a strict limit, whose total was already admitted.
     fn growth_budget_for(&self, charge: &Charge, stated: &GrowthBudget) -> GrowthBudget {
@@ -389,14 +383,6 @@ impl TotalsWriter {
         } else {
             *stated
         }
-    }
-
-    pub(crate) fn api_memory(
-        &self,
-        limit: LimitId,
-        growth_budget: &GrowthBudget,
-    ) -> Option<ApiMemory> {
-        lock(&self.head).api_memory(self.series_of(limit)?, growth_budget)
     }
 }
 

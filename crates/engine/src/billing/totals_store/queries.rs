@@ -5,10 +5,11 @@ use alloc::vec::Vec;
 use core::ops::Deref;
 
 use crate::billing::totals::{
-    Customer, CustomerPage, Gap, GapScope, PAGES, SavedTotals, SeriesId, Span, TotalsEvent, Window,
-    page_of, to_epoch_secs,
+    ApiMemory, Customer, CustomerPage, Gap, GapScope, PAGES, SavedTotals, SeriesId, Span,
+    TotalsEvent, Window, page_of, to_epoch_secs,
 };
 use crate::charge::{Charge, Effect, LimitId};
+use crate::growth_budget::GrowthBudget;
 use crate::key::Key;
 use crate::kinds::Boundaries;
 use crate::quota::Quota;
@@ -160,6 +161,19 @@ impl Totals {
 
     pub(super) fn stored_window_at(&self, key: Key, second: u32) -> Option<Window> {
         self.with_customer(key, |customer| customer.window_at(second))?
+    }
+
+    pub(crate) fn strict_series(&self) -> impl Iterator<Item = SeriesId> {
+        let strict = self.strict.iter().zip(0..).filter(|(flag, _)| flag.load(Ordering::Relaxed));
+        strict.filter_map(|(_, number)| self.series_of(LimitId(number)))
+    }
+
+    pub(crate) fn api_memory(
+        &self,
+        limit: LimitId,
+        growth_budget: &GrowthBudget,
+    ) -> Option<ApiMemory> {
+        lock(&self.head).api_memory(self.series_of(limit)?, growth_budget)
     }
 
     pub(crate) fn is_strict(&self, charge: &Charge) -> bool {

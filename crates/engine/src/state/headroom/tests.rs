@@ -3,19 +3,41 @@
 
 use proptest::prelude::*;
 
-use crate::batch::CommandDetails;
-use crate::command::Outcome;
+use crate::batch::{CommandDetails, Operands};
+use crate::billing::BillingCommand;
+use crate::billing::totals::{RetainedLimit, Series, SeriesId};
+use crate::charge::Charge;
+use crate::command::{Command, Outcome};
+use crate::decision::Verdict;
 use crate::key::{Key, Seed};
+use crate::kinds::{Boundaries, Period};
 use crate::quota::Quota;
-use crate::reservation::{Amount, Meter, ReservationTerms, UnsettledAction};
+use crate::reservation::{Amount, Meter, ReservationTerms, Step, UnsettledAction};
 use crate::store::{Call, Program};
 use crate::table::SweepCursor;
-use crate::time::Nanos;
+use crate::time::{Nanos, Now};
 
+use super::DemandClass::*;
 use super::*;
+
+/// From the lowest class to the highest.
+const CLASSES: [DemandClass; 11] = [
+    Unchecked,
+    NewKey,
+    Growth,
+    SmallGrowth,
+    LimitReserve,
+    SessionReserve,
+    RedisReserve,
+    Billed,
+    Identity,
+    Grant,
+    Override,
+];
 
 const MAX: u64 = 400_000;
 const HOUR: Nanos = Nanos::from_secs(3600);
+const BILLED: LimitId = LimitId(9);
 
 fn state() -> State {
     let state = State::new(60_000, &Seed::new([7; 16]));
@@ -36,11 +58,26 @@ fn sliding(key: u64, units: u64, cost: u64) -> Charge {
     charge(key, Quota::sliding(units, HOUR).unwrap(), cost)
 }
 
+/// Makes `BILLED` a strict limit that retains totals.
+fn retain_totals(state: &State) {
+    let series = Series { keep: 86_400, ..Series::default() };
+    let retained = RetainedLimit { limit: BILLED, id: SeriesId(1), series, charged_since: None };
+    state.apply_billing(BillingCommand::SetRetainedLimits(Vec::from([retained]), 3600));
+    state.apply_billing(BillingCommand::SetStrictLimits([BILLED].into()));
+    state.update_billing_reserve();
+}
+
+fn billed(key: u64) -> Charge {
+    let day = Boundaries { opens_at: 0, ends_at: 86_400, next_ends_at: 2 * 86_400 };
+    let quota = Quota::calendar(1000, Period::Day, day).unwrap();
+    Charge { limit: BILLED, ..charge(1 << 50 | key, quota, 1) }
+}
+
 /// Admits and applies a command. `None`: it is refused.
 fn apply(state: &State, (command, operands): (Command, Operands<'_>)) -> Option<Outcome> {
     let table = state.table();
     table.await_freed_arrays();
-    state.headroom(&table).admit(command, operands, &table.pin(), now()).ok()?;
+    state.refresh_headroom(&table).admit(command, operands, false, &table.pin(), now()).ok()?;
     Some(state.apply_at(command, operands, now(), &mut CommandDetails::default()))
 }
 
@@ -84,10 +121,14 @@ proptest! {
 
     #[test]
     fn floods_of_any_kinds_in_any_order_stay_within_the_maximum(
-        floods in prop::collection::vec((0..6, 100..2000_u64), 1..8),
+        floods in prop::collection::vec((0..7, 100..2000_u64), 1..8),
         is_replica: bool,
+        has_totals: bool,
     ) {
         let state = state();
+        if has_totals {
+            retain_totals(&state);
+        }
         if is_replica {
             state.budget().set_replica_max(MAX);
         }
@@ -102,12 +143,113 @@ proptest! {
                 2 => _ = check(&state, charge(key, Quota::level(9).unwrap(), 1)),
                 3 => _ = check(&state, charge(key / 4, permits, 1)),
                 4 => _ = reserve(&state, sliding(key / 4, 9, 1)),
+                5 => _ = check(&state, billed(key)),
                 _ => _ = set(&state, key),
             });
             let used = state.headroom(&state.table()).used();
             prop_assert!(used <= MAX, "{}", used);
             prop_assert_eq!(state.table().pin().read(&known, now()).unwrap().used(), Some(round));
         }
+
+        // Operators then fill the rest.
+        for class in [Identity, Override] {
+            while state.headroom(&state.table()).admits(class, MemoryDemand::from_heap(100)) {
+                state.budget().set_record_bytes(state.budget().record_bytes() + 100);
+            }
+        }
+        prop_assert!(state.headroom(&state.table()).used() <= MAX);
+    }
+}
+
+fn demand(bytes_max: u64) -> impl Strategy<Value = MemoryDemand> {
+    let bytes = || prop_oneof![Just(0), 0..bytes_max];
+    (bytes(), bytes(), bytes()).prop_map(|(slots, rings, heap)| MemoryDemand {
+        pooled: Footprint::from_words([slots, 0, 0, rings, 0, 0]),
+        heap,
+    })
+}
+
+proptest! {
+    #[test]
+    fn the_budget_holds_and_only_its_own_cap_refuses_a_class_before_a_lower_one(
+        (is_replica, has_totals) in any::<(bool, bool)>(),
+        (reserved_keys, customers, reservations) in (0..3000_u64, 0..60_u64, 0..10_u64),
+        records in 0..MAX * 2 / 5,
+        elsewhere in demand(MAX / 4),
+        steps in prop::collection::vec(demand(MAX / 40), 100),
+    ) {
+        let state = state();
+        if is_replica {
+            state.budget().set_replica_max(MAX);
+        }
+        if has_totals {
+            retain_totals(&state);
+        }
+        (0..customers).for_each(|key| _ = check(&state, billed(key)));
+        (0..reservations).for_each(|key| _ = reserve(&state, sliding(key, 9, 1)));
+        let quota = Quota::level(9).unwrap();
+        state.set_reserves(Vec::from([Reserve::new(LimitId(2), reserved_keys, quota.kind(), 9)]));
+        state.set_memory_max(MAX, elsewhere.pooled);
+        state.budget().set_record_bytes(records);
+
+        let mut headroom = state.headroom(&state.table());
+        for more in steps {
+            let percent_of = |bytes| (2 * bytes) as f64 * 100.0 / MAX as f64;
+            let records = records + more.heap;
+            let is_billing_full = percent_of(records + state.billing.bytes()) > 70.0;
+            let is_at_cap = |class| match class {
+                SessionReserve => {
+                    percent_of(state.sessions.bytes() + state.reservations.bytes()) >= 2.0
+                }
+                Identity => percent_of(records) > 50.0 || is_billing_full,
+                Grant => is_billing_full,
+                Override => percent_of(records) > 51.0,
+                _ => false,
+            };
+
+            let lowest = CLASSES.iter().position(|class| headroom.admits(*class, more));
+            let Some(lowest) = lowest else { continue };
+            for class in &CLASSES[lowest..] {
+                prop_assert!(headroom.admits(*class, more) || is_at_cap(*class), "{:?}", class);
+            }
+            let before = headroom.used();
+            headroom.add(more);
+            prop_assert!(headroom.used() <= MAX.max(before));
+        }
+    }
+}
+
+#[test]
+fn the_ceilings_are_the_documented_thresholds() {
+    let state = state();
+    let percents =
+        || CLASSES.map(|class| state.headroom(&state.table()).ceiling(class) * 100 / MAX);
+    assert_eq!(percents(), [70, 80, 90, 92, 96, 96, 98, 98, 99, 99, 100]);
+
+    // The reserve takes 10%, rounded down to whole counters.
+    let kind = Quota::level(9).unwrap().kind();
+    let keys = MAX / 10 / Footprint::key_bytes(kind, 9);
+    state.set_reserves(Vec::from([Reserve::new(LimitId(1), keys, kind, 9)]));
+    assert_eq!(percents(), [64, 74, 84, 86, 96, 96, 98, 98, 99, 99, 100]);
+
+    // The reserve for totals takes 12.5%.
+    retain_totals(&state);
+    assert_eq!(percents(), [51, 61, 71, 73, 83, 83, 85, 98, 99, 99, 100]);
+
+    state.set_memory_max(MAX + 99, Footprint::default());
+    assert_eq!(state.headroom(&state.table()).ceiling(Override), MAX + 99);
+}
+
+#[test]
+fn only_a_refresh_marks_the_table_as_tight() {
+    let state = state();
+    let table = state.table();
+    for (records, was_tight) in [(MAX / 2, false), (0, true)] {
+        state.budget().set_record_bytes(records);
+        state.headroom(&table);
+        assert_eq!(table.is_tight(), was_tight);
+        state.refresh_headroom(&table);
+        assert_eq!(table.is_tight(), !was_tight);
     }
 }
 

@@ -116,7 +116,7 @@ impl Replica {
     }
 
     fn apply(&mut self, batch: &CommandBatch, now: Now, is_full: bool) -> (Outcome, Vec<Reading>) {
-        let refusal = is_full.then_some((0, Refusal::TableFull { limit: None, keys_max: 1000 }));
+        let refusal = is_full.then_some((0, Refusal::at_key_cap(None, 1000)));
         let mut outcomes = Outcomes::default();
         self.0.apply_batch(
             batch,

@@ -11,7 +11,7 @@ use tollkeeper_engine::billing::credits::{
 };
 use tollkeeper_engine::billing::totals::SeriesId;
 use tollkeeper_engine::rules::SharedRulesVersion;
-use tollkeeper_engine::state::headroom::OperatorRecord;
+use tollkeeper_engine::state::headroom::DemandClass;
 use tollkeeper_policy::{ChangeResult, CreditChanges, OperatorChange};
 
 use crate::Core;
@@ -118,7 +118,7 @@ impl CreditSubmitter<'_> {
 
     /// Checks that the memory budget has `bytes` left for grants.
     pub fn admit(self, bytes: u64) -> Result<(), ChangeError> {
-        self.memory.check_record_capacity(OperatorRecord::Grant, bytes).map_err(|_| {
+        self.memory.admit_records(DemandClass::Grant, bytes).map_err(|_| {
             let setting = self.memory.stats().setting();
             CapacityError::GrantMemory { bytes, setting }.into()
         })
