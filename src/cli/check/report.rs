@@ -21,8 +21,6 @@ pub(in crate::cli) struct DecisionTrailer {
     repeated: bool,
     paid_by: Vec<String>,
     limits: Option<Vec<LimitReport>>,
-    /// The only `limits` that a 0.7.0 server describes: links on standby, and split payers.
-    links: Vec<LimitReport>,
 }
 
 pub(super) fn report(
@@ -33,16 +31,7 @@ pub(super) fn report(
     let limit_at = |index: u16| description.limits.get(usize::from(index));
     let limits = trailer.limits.unwrap_or_else(|| {
         let numbers = answer.numbers.iter().flat_map(|numbers| &numbers.limits);
-        let mut limits: Vec<LimitReport> =
-            numbers.filter_map(|numbers| limit_report(numbers, description)).collect();
-        for link in trailer.links {
-            let key = (&link.name, &link.window);
-            match limits.iter_mut().find(|limit| (&limit.name, &limit.window) == key) {
-                Some(limit) => *limit = link,
-                None => limits.push(link),
-            }
-        }
-        limits
+        numbers.filter_map(|numbers| limit_report(numbers, description)).collect()
     });
 
     let rendered = answer.rendered.as_ref();
