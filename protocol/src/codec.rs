@@ -244,14 +244,14 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the error for a field that needs `needed` bytes when fewer remain.
-    #[inline(always)]
+    #[inline]
     pub fn truncated(self, field: &'static str, needed: usize) -> DecodeError {
         let needed = needed as u64;
         self.out_of_range(Code::BadFrame, field, self.rest.len() as u64, needed, needed)
     }
 
     /// Returns the error for a value at this position that is outside `min..=max`.
-    #[inline(always)]
+    #[inline]
     pub fn out_of_range(
         self,
         code: Code,
@@ -333,7 +333,7 @@ impl<'a, T: Element<'a>> List<'a, T> {
     pub const EMPTY: Self = Self(Repr::Values(&[]));
 
     /// Returns the `count` elements at `reader`, which the caller has validated.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn validated(count: usize, reader: Reader<'a>) -> Self {
         Self(Repr::Wire { count, reader })
     }
@@ -487,7 +487,7 @@ impl<'a> Sparse<'a> {
 
     /// Returns the value at `index`, or `None` if it is absent. Finding any value but the first
     /// takes a linear search.
-    #[inline(always)]
+    #[inline]
     pub fn value(&self, index: usize) -> Option<&'a [u8]> {
         if let SparseRepr::Wire { presence, mut reader } = self.0
             && presence.trailing_zeros() as usize == index
@@ -633,7 +633,7 @@ impl<'b> Writer<'b> {
     }
 
     /// Returns the position of the next byte, for [`Self::patch`].
-    #[inline(always)]
+    #[inline]
     pub(crate) fn position(&self) -> usize {
         self.out.len()
     }
@@ -647,7 +647,7 @@ impl<'b> Writer<'b> {
     }
 
     /// Overwrites bytes that were written at `position`.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn patch<const N: usize>(&mut self, position: usize, bytes: [u8; N]) {
         self.out[position..position + N].copy_from_slice(&bytes);
     }
@@ -683,7 +683,7 @@ impl<'b> Writer<'b> {
     }
 
     /// Writes a byte string of at most `max` bytes, prefixed with a `u16` length.
-    #[inline(always)]
+    #[inline]
     pub fn bytes16(&mut self, field: &'static str, bytes: &[u8], max: usize) {
         if self.check(field, bytes.len() as u64, max.min(usize::from(u16::MAX)) as u64) {
             self.u16(bytes.len() as u16);
@@ -738,7 +738,7 @@ impl<'b> Writer<'b> {
         }
     }
 
-    #[inline(always)]
+    #[inline]
     fn roll_back(self, error: EncodeError) -> Result<(), EncodeError> {
         self.out.truncate(self.start);
         Err(error)

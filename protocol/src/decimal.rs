@@ -8,7 +8,7 @@ const GROUP: u64 = 100_000_000;
 const ASCII_ZEROS: u64 = u64::from_le_bytes([b'0'; 8]);
 
 /// Writes the digits of `value`, prefixed with their number as a `u16`.
-#[inline(always)]
+#[inline]
 pub(crate) fn write_decimal16(writer: &mut Writer<'_>, value: u64) {
     if value < GROUP {
         write_head(writer, value, 0);
@@ -48,7 +48,7 @@ static FOUR_DIGITS: [[u8; 4]; 10_000] = {
 };
 
 /// Returns the eight digits of `group`, one per byte, with the most significant in the lowest byte.
-#[inline(always)]
+#[inline]
 fn group_digits(group: u64) -> u64 {
     let four = |n: u32| u64::from(u32::from_le_bytes(FOUR_DIGITS[n as usize]));
     four(group as u32 / 10_000) | four(group as u32 % 10_000) << 32

@@ -228,7 +228,7 @@ impl Outcomes {
         self.adjustments.clear();
     }
 
-    #[inline(always)]
+    #[inline]
     pub fn readings(&self, index: usize) -> &[Reading] {
         self.reading_ranges.get(index).map_or(&[], |range| &self.readings[range.clone()])
     }

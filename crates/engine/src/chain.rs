@@ -188,7 +188,7 @@ pub fn are_linked(one: &Charge, other: &Charge) -> bool {
 }
 
 /// Returns whether `charge` and every charge linked to it are blocked.
-#[inline(always)]
+#[inline]
 pub fn is_all_blocked(charge: &Charge, charges: &[Charge]) -> bool {
     let is_blocked = |charge: &Charge| matches!(charge.quota, Quota::Blocked(_));
     is_blocked(charge) && charges.iter().filter(|other| are_linked(other, charge)).all(is_blocked)

@@ -46,7 +46,7 @@ impl Decision {
     }
 
     /// Returns a decision with no permit and no delay.
-    #[inline(always)]
+    #[inline]
     pub const fn plain(verdict: Verdict, binding: Option<usize>, now: Now) -> Self {
         Self { verdict, binding, now, permit: None, delay: Nanos::ZERO }
     }
@@ -104,7 +104,7 @@ impl Reading {
     };
 
     /// Returns the numbers that a response reports, as `convert` makes them.
-    #[inline(always)]
+    #[inline]
     pub fn with_numbers<R>(&self, convert: impl Fn(Numbers) -> R) -> R {
         self.quota.with_numbers(&self.fill, convert)
     }
@@ -188,7 +188,6 @@ impl Reading {
         if self.fits && !self.is_drained {
             return Retry::Now;
         }
-        cold_path();
         match (&self.quota, self.fill) {
             // A fast path with the same result as `retry_slow`. During an attack, most checks end
             // here.
@@ -279,7 +278,7 @@ pub(super) enum DenialSeverity {
 impl Charge {
     /// Returns the part of the cost that this charge pays, which in a split chain may be less than
     /// the whole.
-    #[inline(always)]
+    #[inline]
     pub fn paid_units(&self, reading: &Reading) -> u64 {
         if self.on.split_chain().is_some() { reading.cost.min(self.cost) } else { self.cost }
     }

@@ -147,7 +147,7 @@ impl LimitSpace {
     }
 
     /// Hashes a single value. See [`KeySpace::key_of_one`] for why there is no length prefix.
-    #[inline(always)]
+    #[inline]
     pub fn hash_one(&self, value: &[u8]) -> ValuesHash {
         let (high, low) = self.subjects.0.hash(value);
         ValuesHash { high, low }

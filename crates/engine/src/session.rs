@@ -226,7 +226,7 @@ impl Sessions {
 
     /// Like [`Self::lock`], but stores the lock in `previous`. Consecutive requests of one session
     /// then share one lock and one lookup.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn lock_next<'s, 'p>(
         &'s self,
         previous: &'p mut Option<LockedRequest<'s>>,

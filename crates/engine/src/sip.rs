@@ -43,14 +43,14 @@ impl Sip {
         self.v2 = self.v2.rotate_left(32);
     }
 
-    #[inline(always)]
+    #[inline]
     fn block(&mut self, block: u64) {
         self.v3 ^= block;
         self.round();
         self.v0 ^= block;
     }
 
-    #[inline(always)]
+    #[inline]
     fn fold(&self) -> u64 {
         self.v0 ^ self.v1 ^ self.v2 ^ self.v3
     }
@@ -79,7 +79,7 @@ impl Sip {
 }
 
 /// Reads fewer than eight bytes as a little-endian word.
-#[inline(always)]
+#[inline]
 fn tail_word(tail: &[u8]) -> u64 {
     let mut word = 0;
     let mut rest = tail;

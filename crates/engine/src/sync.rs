@@ -31,7 +31,7 @@ pub(crate) struct OwnCacheLine<T>(pub(crate) T);
 impl<T> core::ops::Deref for OwnCacheLine<T> {
     type Target = T;
 
-    #[inline(always)]
+    #[inline]
     fn deref(&self) -> &T {
         &self.0
     }

@@ -26,7 +26,7 @@ pub(crate) fn normalize_method(method: &[u8]) -> &[u8] {
 }
 
 /// Returns the canonical path of a request target. Uses `scratch` only if the path changes.
-#[inline(always)]
+#[inline]
 pub(crate) fn normalize<'a>(target: &'a [u8], scratch: &'a mut Vec<u8>) -> &'a [u8] {
     path_if_normalized(target).unwrap_or_else(|| write_normalized(target, scratch))
 }

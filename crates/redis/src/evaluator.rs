@@ -108,7 +108,7 @@ impl StoreDemand {
     }
 }
 
-#[inline(always)]
+#[inline]
 fn encode_effects(clears: &[Clear], changes: &[KeyChange], effects: &mut Vec<u8>) {
     for Clear { database, prefix } in clears {
         effects::encode_clear(effects, *database, prefix);

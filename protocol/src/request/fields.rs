@@ -158,7 +158,7 @@ pub(super) fn read_costs<'a>(
     Ok(List::validated(count, begin))
 }
 
-#[inline(always)]
+#[inline]
 pub(super) fn read_cost(reader: &mut Reader<'_>, field: &'static str) -> Result<u64, DecodeError> {
     let at = *reader;
     let cost = reader.u64(field)?;
@@ -168,7 +168,7 @@ pub(super) fn read_cost(reader: &mut Reader<'_>, field: &'static str) -> Result<
     Ok(cost)
 }
 
-#[inline(always)]
+#[inline]
 pub(super) fn read_values<'a>(
     reader: &mut Reader<'a>,
     presence: u32,

@@ -97,13 +97,13 @@ struct UncheckedField<'a> {
 }
 
 impl UncheckedField<'_> {
-    #[inline(always)]
+    #[inline]
     fn require_in_range(&self, min: u64, max: u64) -> Result<u64, DecodeError> {
         require_in_range(&self.at, self.name, self.value, min, max)?;
         Ok(self.value)
     }
 
-    #[inline(always)]
+    #[inline]
     fn require_zero(&self) -> Result<(), DecodeError> {
         require_in_range(&self.at, self.name, self.value, 0, 0)
     }

@@ -50,12 +50,12 @@ impl Terse {
         self.retry.delay_nanos(self.decision)
     }
 
-    #[inline(always)]
+    #[inline]
     fn to_flags(self) -> Flags {
         Flags::UNMATCHED.only_if(self.unmatched).union(Flags::FAILED_OPEN.only_if(self.failed_open))
     }
 
-    #[inline(always)]
+    #[inline]
     fn to_bytes(self) -> [u8; TERSE_BYTES] {
         let (retry_kind, retry_nanos) = self.retry.to_wire();
         let mut bytes = [0; TERSE_BYTES];
@@ -356,7 +356,7 @@ impl<'b> AnswerWriter<'b> {
 
     /// Starts the block of [`Numbers`]. Add each [limit](Self::limit), and then call
     /// [`Self::end_numbers`].
-    #[inline(always)]
+    #[inline]
     pub fn begin_numbers(&mut self, wall_nanos: u64) {
         self.flags = self.flags.union(Flags::NUMBERS);
         let mut head = [0; size_of::<u64>() + size_of::<u16>()];
@@ -366,14 +366,14 @@ impl<'b> AnswerWriter<'b> {
     }
 
     /// Adds a limit to the block of numbers.
-    #[inline(always)]
+    #[inline]
     pub fn limit(&mut self, limit: &LimitNumbers) {
         self.limit_count += 1;
         limit.write(&mut self.writer);
     }
 
     /// Completes the block of numbers.
-    #[inline(always)]
+    #[inline]
     pub fn end_numbers(&mut self) {
         self.writer.check("count of limits", self.limit_count as u64, CHECK_LIMITS_MAX as u64);
         self.writer.patch(self.pending_field, (self.limit_count as u16).to_le_bytes());
@@ -381,7 +381,7 @@ impl<'b> AnswerWriter<'b> {
 
     /// Starts the [`Rendered`] block. Add each [header](Self::header), and then call
     /// [`Self::end_rendered`].
-    #[inline(always)]
+    #[inline]
     pub fn begin_rendered(&mut self, status: u16) {
         self.flags = self.flags.union(Flags::RENDERED);
         let mut head = [0; size_of::<u16>() + size_of::<u64>()];
@@ -391,7 +391,7 @@ impl<'b> AnswerWriter<'b> {
     }
 
     /// Adds the value of the header at `index`. Indexes must ascend.
-    #[inline(always)]
+    #[inline]
     pub fn header(&mut self, index: usize, value: &[u8]) {
         if self.writer.check("slot", index as u64, u64::from(u64::BITS) - 1) {
             self.presence |= 1 << index;
@@ -400,7 +400,7 @@ impl<'b> AnswerWriter<'b> {
     }
 
     /// Like [`Self::header`], with `value` in decimal.
-    #[inline(always)]
+    #[inline]
     pub fn integer_header(&mut self, index: usize, value: u64) {
         if self.writer.check("slot", index as u64, u64::from(u64::BITS) - 1) {
             self.presence |= 1 << index;
@@ -440,7 +440,7 @@ impl<'b> AnswerWriter<'b> {
     }
 
     /// Adds the receipt of a reservation.
-    #[inline(always)]
+    #[inline]
     pub fn receipt(&mut self, receipt: &Receipt<'_>) {
         self.flags = self.flags.union(Flags::RESERVATION);
         receipt.write(&mut self.writer);

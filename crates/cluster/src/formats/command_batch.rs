@@ -136,7 +136,7 @@ struct Run<'b> {
 }
 
 impl Run<'_> {
-    #[inline(always)]
+    #[inline]
     fn accepts(&self, charges: &[Charge]) -> bool {
         let is_same = |(first, next): (&Charge, &Charge)| {
             first.key == next.key && first.cost == next.cost && has_same_template(first, next)
@@ -153,7 +153,7 @@ struct Templates<'b>(Vec<&'b Charge>);
 
 impl<'b> Templates<'b> {
     /// Returns the index of the charge's template, which is added if it is new.
-    #[inline(always)]
+    #[inline]
     fn index_of(&mut self, charge: &'b Charge) -> usize {
         self.0.iter().rposition(|known| has_same_template(known, charge)).unwrap_or_else(|| {
             self.0.push(charge);
@@ -228,7 +228,7 @@ fn encode_command(command: &Command, out: &mut Vec<u8>) {
     }
 }
 
-#[inline(always)]
+#[inline]
 fn encode_charge(charge: &Charge, template: usize, out: &mut Vec<u8>) {
     let [high, low] = charge.key.to_words();
     let mut encoded = [0; CHARGE_BYTES];
@@ -249,7 +249,7 @@ fn decode_id(op: u8, bytes: &mut &[u8]) -> Result<Option<RequestId>, Malformed> 
     }
 }
 
-#[inline(always)]
+#[inline]
 fn decode_numbered_id(bytes: &mut &[u8]) -> Result<RequestId, Malformed> {
     let [session, sequence] = bytes.read_u64s().ok_or(Truncated)?;
     Ok(RequestId::Numbered { session, sequence })

@@ -111,7 +111,7 @@ impl Billing {
 /// Checks and reservations.
 impl Billing {
     /// Adds the units that a check has charged to the totals.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn record_check(
         &self,
         charges: &[Charge],

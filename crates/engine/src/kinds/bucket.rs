@@ -292,14 +292,14 @@ impl Bucket {
         self.refilled(self.ticks(units), age)
     }
 
-    #[inline(always)]
+    #[inline]
     pub(crate) fn fits_after(&self, backlog: u128, cost: u64) -> Nanos {
         let allowed = self.ticks(self.burst.saturating_sub(cost));
         self.nanos_ceil(backlog.saturating_sub(allowed))
     }
 
     /// `remaining` must be the result of [`Self::remaining`].
-    #[inline(always)]
+    #[inline]
     pub(super) fn next_unit_after(&self, backlog: u128, remaining: u64) -> NextUnit {
         if remaining < self.burst {
             NextUnit::After(self.fits_after(backlog, remaining + 1))
@@ -308,7 +308,7 @@ impl Bucket {
         }
     }
 
-    #[inline(always)]
+    #[inline]
     pub(super) fn refilled_after(&self, backlog: u128) -> Nanos {
         self.nanos_ceil(backlog)
     }

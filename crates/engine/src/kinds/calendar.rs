@@ -178,7 +178,7 @@ impl Calendar {
         }
     }
 
-    #[inline(always)]
+    #[inline]
     pub(super) fn window_narrow(&self, value: u64, now: Now) -> WindowState {
         let opened = (value >> COUNT_BITS) * MINUTE_SECS;
         let used = value & ((1 << COUNT_BITS) - 1);

@@ -113,7 +113,7 @@ impl Fixed {
 
     /// Returns the current clock-aligned window. If the clock has moved backwards, the counter
     /// stays in its later window, so that no quota is granted twice.
-    #[inline(always)]
+    #[inline]
     fn window_by_clock(&self, ordinal: u64, used: u64, now: Now) -> WindowState {
         let utc_ns = now.aligned().as_nanos();
         let current = utc_ns / self.window_ns;
@@ -136,7 +136,7 @@ impl Fixed {
         }
     }
 
-    #[inline(always)]
+    #[inline]
     pub(super) fn narrow(&self, used: u64, opened: u64) -> Option<u64> {
         let count_bits = u32::from(self.count_bits);
         let fits = self.is_narrow() && used < 1 << count_bits;

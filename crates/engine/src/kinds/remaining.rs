@@ -88,7 +88,7 @@ impl Quota {
         self.fraction_left(&fill).remaining
     }
 
-    #[inline(always)]
+    #[inline]
     pub(crate) fn fraction_left(&self, fill: &Fill) -> FractionLeft {
         self.with_numbers(fill, |Numbers { remaining, limit, .. }| FractionLeft {
             remaining,

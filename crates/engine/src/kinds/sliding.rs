@@ -133,18 +133,18 @@ impl<'w> PackedRing<'w> {
         HEAD + (SUB_WINDOWS * bits as usize).div_ceil(64)
     }
 
-    #[inline(always)]
+    #[inline]
     pub(crate) fn new(words: &'w [AtomicU64], bits: u32) -> Self {
         debug_assert_eq!(words.len(), Self::word_count(bits), "the words hold exactly one ring");
         Self { words, bits }
     }
 
-    #[inline(always)]
+    #[inline]
     fn head(&self, word: usize) -> u64 {
         self.words[word].load(Ordering::Relaxed)
     }
 
-    #[inline(always)]
+    #[inline]
     fn set_head(&self, word: usize, value: u64) {
         self.words[word].store(value, Ordering::Relaxed);
     }
@@ -156,30 +156,30 @@ impl<'w> PackedRing<'w> {
         self.set_head(SUB_NS, sliding.sub_ns);
     }
 
-    #[inline(always)]
+    #[inline]
     pub(crate) fn total(&self) -> u64 {
         self.head(TOTAL)
     }
 
     /// Returns the word that holds the count at `index`, and the count's shift.
-    #[inline(always)]
+    #[inline]
     fn locate(&self, index: usize) -> (&'w AtomicU64, u32) {
         let bit = index * self.bits as usize;
         (&self.words[HEAD + bit / 64], (bit % 64) as u32)
     }
 
-    #[inline(always)]
+    #[inline]
     fn mask(&self) -> u64 {
         u64::MAX >> (64 - self.bits)
     }
 
-    #[inline(always)]
+    #[inline]
     fn count(&self, index: usize) -> u64 {
         let (word, shift) = self.locate(index);
         word.load(Ordering::Relaxed) >> shift & self.mask()
     }
 
-    #[inline(always)]
+    #[inline]
     fn set_count(&self, index: usize, count: u64) {
         debug_assert!(count <= self.mask(), "the ring is wide enough for the count");
         let (word, shift) = self.locate(index);
@@ -210,7 +210,7 @@ impl<'w> PackedRing<'w> {
     }
 
     /// Returns the step of the oldest nonempty sub-window.
-    #[inline(always)]
+    #[inline]
     fn first_nonempty(&self) -> usize {
         self.head(FIRST).saturating_sub(self.head(NEWEST) + 1) as usize
     }
@@ -341,7 +341,7 @@ impl<'w> PackedRing<'w> {
     }
 
     /// Returns the words to prefetch for a charge, without reading any.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn words_to_charge(&self, sliding: &Sliding, now: Now) -> [&'w AtomicU64; 3] {
         let (count, _) = self.locate(index_of(sliding.sub_window(now.time)));
         [&self.words[0], &self.words[HEAD - 1], count]
@@ -406,7 +406,7 @@ impl<'w> PackedRing<'w> {
     }
 
     /// Returns the index of the oldest sub-window.
-    #[inline(always)]
+    #[inline]
     fn oldest(&self) -> usize {
         index_of(self.head(NEWEST) + 1)
     }
@@ -469,7 +469,7 @@ impl<'w> PackedRing<'w> {
     }
 }
 
-#[inline(always)]
+#[inline]
 const fn index_of(ordinal: u64) -> usize {
     (ordinal % SUB_WINDOWS as u64) as usize
 }

@@ -89,7 +89,7 @@ impl<'s> LockedRequest<'s> {
     }
 
     /// Switches to the request `id` if it belongs to the locked session. Returns whether it does.
-    #[inline(always)]
+    #[inline]
     pub(super) fn try_advance_to(&mut self, id: &RequestId) -> bool {
         if let RequestLock::Numbered { session: locked, sequence: current } = &mut self.lock
             && let RequestId::Numbered { session, sequence } = *id
@@ -221,7 +221,7 @@ impl<'s> LockedRequest<'s> {
 
     /// Records which links of the request's fallback chains paid, so that a replay reports the same
     /// links.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn record_payers(&mut self, charges: &[Charge], readings: &[Reading]) {
         if charges.iter().any(|charge| charge.on.chain_position().is_some()) {
             self.store_payers(Payers::from_readings(charges, readings));

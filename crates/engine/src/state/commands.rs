@@ -385,7 +385,7 @@ fn replay<F: FnMut() -> Now>(
     }
 }
 
-#[inline(always)]
+#[inline]
 fn mark_allowed(request: &mut LockedRequest<'_>, decision: &Decision) {
     let issued = decision.permit.map(|permit| IssuedPermit::new(permit, decision.now.time));
     request.mark_completed(issued);

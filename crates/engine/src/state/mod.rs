@@ -105,7 +105,7 @@ fn decode_growth_budget(refused: &[(u32, Refusal)]) -> GrowthBudget {
     GrowthBudget::default()
 }
 
-#[inline(always)]
+#[inline]
 fn refusal_at(refused: &[(u32, Refusal)], index: usize) -> Option<Refusal> {
     if refused.is_empty() {
         return None;
@@ -188,7 +188,7 @@ impl State {
     ///
     /// A request with a [`RequestId`] holds the lock for that id until it has been applied. A
     /// duplicate on another connection therefore waits, and is then recognized as a replay.
-    #[inline(always)]
+    #[inline]
     pub fn apply<F: FnMut() -> Now>(
         &self,
         command: Command,

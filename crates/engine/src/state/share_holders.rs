@@ -50,12 +50,12 @@ impl ShareHolders {
         }
     }
 
-    #[inline(always)]
+    #[inline]
     fn has_outstanding(&self) -> bool {
         self.has_outstanding.load(Ordering::Relaxed)
     }
 
-    #[inline(always)]
+    #[inline]
     fn has_outstanding_for(&self, LimitId(limit): LimitId) -> bool {
         let word = self.limits.get(usize::from(limit / 64));
         word.is_some_and(|word| word.load(Ordering::Relaxed) >> (limit % 64) & 1 == 1)
@@ -151,13 +151,13 @@ impl State {
     }
 
     /// Returns whether there is any share holder or write-off.
-    #[inline(always)]
+    #[inline]
     pub fn has_outstanding_shares(&self) -> bool {
         self.share_holders.has_outstanding()
     }
 
     /// Returns whether any of the charged limits has a share holder or a write-off.
-    #[inline(always)]
+    #[inline]
     pub fn has_outstanding_shares_for(&self, charges: &[Charge]) -> bool {
         self.has_outstanding_shares()
             && charges.iter().any(|charge| self.share_holders.has_outstanding_for(charge.limit))

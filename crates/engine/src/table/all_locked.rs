@@ -403,7 +403,7 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
     /// Applies the verdict to one counter, which was read as `fill`, and returns the new fill.
     ///
     /// `fits` refers to this counter alone, and `allow` to the whole check.
-    #[inline(always)]
+    #[inline]
     fn charge_counter(
         &mut self,
         index: usize,

@@ -89,7 +89,7 @@ impl Array {
         self.next.load(Ordering::Acquire, guard)
     }
 
-    #[inline(always)]
+    #[inline]
     pub(super) fn home(&self, key: Key, shard_bits: u32) -> Home<'_> {
         let index = probe::home(key.high, self.len(), shard_bits);
         Home { array: self, index, near: self.slots.rest_of_segment(index) }
@@ -144,7 +144,7 @@ impl<'a> Home<'a> {
     /// Returns `Found` or `Vacant`, or `None` if the array is full or the shard is being resized.
     ///
     /// Do not insert into the vacant slot. Only `Search` ensures that the key is in no other array.
-    #[inline(always)]
+    #[inline]
     pub(super) fn locate_unless_growing(
         self,
         id: SlotId,

@@ -10,7 +10,7 @@ use crate::time::Now;
 use super::slot::SlotId;
 
 /// Returns the reading of a charge that fits. Callers override the fields that differ.
-#[inline(always)]
+#[inline]
 pub(super) fn reading(charge: &Charge, fill: Fill) -> Reading {
     let Charge { quota, cost, effect, on, .. } = *charge;
     Reading { quota, fill, cost, fits: true, is_drained: false, effect, max_delay: on.max_delay() }

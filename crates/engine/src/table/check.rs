@@ -95,7 +95,7 @@ impl Pinned<'_> {
     /// # Errors
     ///
     /// See [`Refusal`]. On error, nothing is charged.
-    #[inline(always)]
+    #[inline]
     pub fn check_one<F: FnMut() -> Now>(
         &self,
         charge: &Charge,
@@ -170,7 +170,7 @@ impl Pinned<'_> {
     }
 
     /// Tries to decide a charge on an existing narrow window or level with one CAS.
-    #[inline(always)]
+    #[inline]
     fn try_one_window(&self, shard: &Shard, charge: &Charge, now: Now) -> Option<Reading> {
         let (slot, from) = self.existing_narrow(shard, charge)?;
         let NarrowCharge { value, fill, fits } =
@@ -297,12 +297,11 @@ impl Pinned<'_> {
         }
     }
 
-    #[inline(always)]
+    #[inline]
     fn try_one(&self, charge: &Charge, now: &Now, read: &mut Reading) -> Option<Verdict> {
         match self.try_one_bucket(charge, *now) {
             Some(reading) => *read = reading,
             None => {
-                cold_path();
                 *read = self.try_one_other(charge, *now)?;
             }
         }
@@ -463,7 +462,7 @@ impl Pinned<'_> {
     ///
     /// A dead slot keeps the metadata of its last counter, and metadata can only be changed under
     /// the lock.
-    #[inline(always)]
+    #[inline]
     fn is_stale_slot(&self, slot: &Slot, word: Option<Word>, charge: &Charge) -> bool {
         let meta = slot.meta();
         let Some(word) = word else { return false };
@@ -473,7 +472,7 @@ impl Pinned<'_> {
 
     /// Publishes the word `to` if the slot is unchanged. `from` is the live or dead word that was
     /// read, or `None` for a vacant slot.
-    #[inline(always)]
+    #[inline]
     fn write_narrow(
         &self,
         shard: &Shard,
@@ -520,7 +519,7 @@ impl Pinned<'_> {
 }
 
 /// Returns the fill of a counter after a check that consists of `charge` alone.
-#[inline(always)]
+#[inline]
 fn fill_after_check(charge: &Charge, fill: Fill, fits: bool) -> Fill {
     if charge.cost == 0 {
         fill
@@ -586,7 +585,7 @@ impl Pinned<'_> {
     ///
     /// Wide counters are left locked and unchanged in `locked`, even if the result is `None`. The
     /// caller must unlock them and set the fill in their readings.
-    #[inline(always)]
+    #[inline]
     fn decide_and_charge_narrow<'g>(
         &'g self,
         charges: &[Charge],
@@ -664,7 +663,6 @@ impl Pinned<'_> {
                 ))
             }
             Quota::Fixed(fixed) => {
-                cold_path();
                 let (slot, from) = self.find_narrow(charge, Kind::Fixed)?;
                 let charged = fixed.charge_narrow(from.value(), charge.cost, *now)?;
                 Some((slot, from, record_narrow(charge, charged, read)))
@@ -755,7 +753,7 @@ impl Pinned<'_> {
     ///
     /// Returns `None`, with nothing charged, if a counter has changed since it was read or a
     /// snapshot is active.
-    #[inline(always)]
+    #[inline]
     fn lock_and_write(&self, charges: &[Charge], writes: &[PlannedWrite<'_>]) -> Option<Verdict> {
         for (position, write) in writes.iter().enumerate() {
             // The CAS acquires the previous holder's writes. It pairs with the Release in
@@ -785,7 +783,7 @@ impl Pinned<'_> {
     }
 
     /// Returns `None` if the shard is being resized, and `Some(None)` if the key has no slot.
-    #[inline(always)]
+    #[inline]
     fn slot_and_word(&self, charge: &Charge) -> Option<Option<(&Slot, Word)>> {
         let home = self.table.shard(charge.key).home(charge.key, self.table.layout, &self.guard);
         Some(match home.locate_unless_growing(SlotId::for_charge(charge), &self.guard)? {
@@ -825,7 +823,7 @@ impl Pinned<'_> {
 }
 
 /// Stores the result of an ordinary charge in `read`, and returns the counter's new payload.
-#[inline(always)]
+#[inline]
 fn record_narrow(charge: &Charge, charged: NarrowCharge, read: &mut Reading) -> Payload {
     let NarrowCharge { value, fill, fits } = charged;
     *read = Reading { fits, max_delay: MaxDelay::NONE, ..reading(charge, fill) };
@@ -875,7 +873,7 @@ impl WideCounter<'_> {
 
 impl Pinned<'_> {
     /// Tries to decide a charge on an existing wide counter. `None` means that nothing was charged.
-    #[inline(always)]
+    #[inline]
     fn try_one_wide(&self, shard: &Shard, charge: &Charge, now: Now) -> Option<Reading> {
         let slot = shard.find_unless_growing(
             SlotId::for_charge(charge),

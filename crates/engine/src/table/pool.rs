@@ -179,7 +179,7 @@ impl<T: Piece> Pool<T> {
         has_moved.then_some(lower)
     }
 
-    #[inline(always)]
+    #[inline]
     fn count_in_use(&self, delta: i32) {
         if !cfg!(table_model) {
             self.in_use.fetch_add(delta as u32, Ordering::Relaxed);
@@ -265,7 +265,7 @@ impl<T: Piece> Pool<T> {
 
     /// Returns a piece. The caller must own the piece, or must have stayed pinned since a time when
     /// the piece was in use or on the pool-wide free list.
-    #[inline(always)]
+    #[inline]
     pub(super) fn piece(&self, piece: u32) -> &T {
         let (block, index) = locate::<T>(piece);
         // Acquire pairs with the compare-and-swap in `ensure_block`.
@@ -393,7 +393,7 @@ const fn first_piece<T: Piece>(block: usize) -> u32 {
 }
 
 /// Returns a piece's block and its index within that block.
-#[inline(always)]
+#[inline]
 const fn locate<T: Piece>(piece: u32) -> (usize, usize) {
     // Decode this like a floating-point number: the exponent gives the block size, and the next
     // bits select one of the blocks of that size.

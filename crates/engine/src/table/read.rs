@@ -220,7 +220,7 @@ pub struct Lookahead {
 
 impl Pinned<'_> {
     /// Prefetches the slots at which a search for `key` starts.
-    #[inline(always)]
+    #[inline]
     pub fn prefetch(&self, key: Key) {
         self.table.shard(key).home(key, self.table.layout, &self.guard).prefetch();
     }
@@ -251,7 +251,7 @@ impl Pinned<'_> {
 
     /// Prefetches the counters of a long batch that is decided in order. Call it before each check, with
     /// `end` as the index in `batch` at which that check's charges end.
-    #[inline(always)]
+    #[inline]
     pub fn look_ahead(&self, batch: &[Charge], end: usize, ahead: &mut Lookahead, now: Now) {
         // A single charge has no other cache miss to overlap with.
         while ahead.ready < end && batch.len() > 1 {

@@ -83,7 +83,7 @@ impl Slots {
     }
 
     /// Returns the slots from `from` to the end of its segment. Panics if `from` is out of bounds.
-    #[inline(always)]
+    #[inline]
     pub(super) fn rest_of_segment(&self, from: usize) -> &[Slot] {
         let segment = self.segments[from / SEGMENT_SLOTS];
         // SAFETY: The segment stays allocated until `self` is dropped, and `self.pool` keeps the

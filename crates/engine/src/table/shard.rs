@@ -94,7 +94,7 @@ impl Shard {
     }
 
     /// Returns the key's slot, or `None` if the key is absent or the shard is being resized.
-    #[inline(always)]
+    #[inline]
     pub(super) fn find_unless_growing<'g>(
         &self,
         id: SlotId,
@@ -104,7 +104,7 @@ impl Shard {
         self.home(id.key, layout, guard).find_unless_growing(id, guard)
     }
 
-    #[inline(always)]
+    #[inline]
     pub(super) fn home<'g>(&self, key: Key, layout: ShardLayout, guard: &'g Guard) -> Home<'g> {
         self.array(guard).home(key, layout.shard_bits)
     }

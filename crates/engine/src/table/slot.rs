@@ -201,7 +201,7 @@ pub(super) struct SlotId {
 }
 
 impl SlotId {
-    #[inline(always)]
+    #[inline]
     pub(super) const fn for_charge(charge: &Charge) -> Self {
         Self::counter(charge.key, charge.quota.kind())
     }

@@ -464,7 +464,7 @@ impl Connection {
         overdue > 0
     }
 
-    #[inline(always)]
+    #[inline]
     fn store_unread(&mut self, rest: &[u8]) {
         if self.unread.capacity() > UNREAD_RETAINED_BYTES_MAX {
             self.unread = Vec::new();

@@ -162,7 +162,7 @@ fn may_need_split(handle: &Handle, descriptors: usize) -> bool {
     descriptors * handle.limits().len() > CHARGES_MAX
 }
 
-#[inline(always)]
+#[inline]
 fn add_checks(
     batch: &mut RequestBatch,
     handle: &Handle,

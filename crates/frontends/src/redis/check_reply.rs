@@ -103,7 +103,7 @@ impl<'a> OptionalFields<'a> {
         Self { delay_ms, payers, receipt, is_replayed: batch.item(index).is_replay() }
     }
 
-    #[inline(always)]
+    #[inline]
     fn count(&self) -> usize {
         let are_present =
             [self.delay_ms > 0, !self.payers.is_empty(), self.receipt.is_some(), self.is_replayed];

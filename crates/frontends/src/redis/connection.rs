@@ -425,7 +425,7 @@ impl Connection {
     }
 
     /// Accounts for the memory that a batch holds while it waits for its outcomes.
-    #[inline(always)]
+    #[inline]
     fn account_pending(&mut self, batch: &RequestBatch, progress: ParseProgress) {
         if !batch.is_empty() || !self.queue.store.is_complete() {
             let waiting = match batch.is_empty() {

@@ -265,7 +265,7 @@ impl Session {
     }
 
     /// Runs a `TOLL.*` command, a deletion or a built-in command. `name` is in upper case.
-    #[inline(always)]
+    #[inline]
     fn run_named(
         &mut self,
         name: &[u8],

@@ -245,7 +245,7 @@ impl LocalClock {
     }
 
     /// Like [`Self::now`], without the cost of computing wall time.
-    #[inline(always)]
+    #[inline]
     pub fn time(&mut self) -> Timestamp {
         self.current_base().now(SystemClock::raw()).time
     }

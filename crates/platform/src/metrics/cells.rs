@@ -69,7 +69,7 @@ pub struct SampledCell {
 
 impl SampledCell {
     /// Counts a request, and returns whether to sample it.
-    #[inline(always)]
+    #[inline]
     pub fn increment(&self) -> bool {
         let count = self.total.count().wrapping_add(1);
         self.total.0.store(count, Ordering::Relaxed);

@@ -68,7 +68,7 @@ impl Stream {
     /// # Errors
     ///
     /// Fails with the connection's error.
-    #[inline(always)]
+    #[inline]
     pub fn poll_receive(
         &mut self,
         context: &mut Context<'_>,

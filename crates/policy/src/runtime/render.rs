@@ -320,7 +320,7 @@ impl<'a> ReplyValues<'a> {
         }
     }
 
-    #[inline(always)]
+    #[inline]
     fn layout(&self) -> &'a [CompiledHeader] {
         let templates = &*self.handle.reply;
         let is_denied = self.decision.verdict == Verdict::Deny;

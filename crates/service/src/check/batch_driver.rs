@@ -60,7 +60,7 @@ impl DerefMut for BatchDriver {
 
 impl BatchDriver {
     /// Submits the requests that need the log. If there are any, the caller must [poll](Self::poll).
-    #[inline]
+    #[inline(always)]
     pub(super) fn submit<F: FnMut() -> Now>(
         &mut self,
         decider: &mut Decider,

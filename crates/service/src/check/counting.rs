@@ -90,7 +90,7 @@ impl Decider {
         }
     }
 
-    #[inline(always)]
+    #[inline]
     fn count_decision(
         &mut self,
         item: ItemView<'_>,
@@ -147,7 +147,7 @@ impl Decider {
     }
 
     /// Counts a check's outcome, and samples the check if a sample is due.
-    #[inline(always)]
+    #[inline]
     pub(super) fn count_check(
         &mut self,
         item: ItemView<'_>,
@@ -331,7 +331,7 @@ impl Decider {
     }
 
     /// Records the result of each charge of a check.
-    #[inline(always)]
+    #[inline]
     fn count_charges(
         &mut self,
         item: ItemView<'_>,

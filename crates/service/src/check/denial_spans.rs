@@ -21,7 +21,7 @@ const NO_KEY: u64 = 0;
 
 type WithOneRequest<'a> = &'a dyn Fn(&mut dyn FnMut(&Request<'_>));
 
-#[inline(always)]
+#[inline]
 fn denial_hit(cause: Cause, key: u64, loaded: &LoadedPolicy, now: Now) -> DenialHit {
     DenialHit { cause, key, policy: loaded.policy.version(), second: to_epoch_secs(now.utc) }
 }
@@ -29,7 +29,7 @@ fn denial_hit(cause: Cause, key: u64, loaded: &LoadedPolicy, now: Now) -> Denial
 impl Decider {
     /// Tries to count a limit's denial without building the key's name. If this returns `false`,
     /// nothing was counted, and the caller must use [`Decider::record_denial`].
-    #[inline(always)]
+    #[inline]
     pub(super) fn record_repeat_denial(
         &mut self,
         cause: Cause,

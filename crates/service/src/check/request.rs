@@ -403,7 +403,7 @@ impl Requests {
     }
 
     /// Adds an item that the handle with the number `handle` resolves.
-    #[inline(always)]
+    #[inline]
     fn push(&mut self, operation: Operation, handle: u32) -> usize {
         let index = self.items.len();
         self.items.push(Item::new(operation, handle, 0..0));
@@ -496,7 +496,7 @@ impl Requests {
 
     /// Reads the counters that an audited item is about to change. In a cluster the readings come
     /// from this node's table, which may lag.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn record_before_state<F: FnMut() -> Now>(
         &mut self,
         index: usize,

@@ -92,7 +92,7 @@ impl OutcomeSample {
     }
 
     /// Returns the slot of `key`, if the key is sampled.
-    #[inline(always)]
+    #[inline]
     pub fn slot(&self, limit: LimitId, key: Key) -> Option<SampleSlot<'_>> {
         let slots = self.0.get(usize::from(limit.0))?;
         let hash = key.short() ^ slots.mask;
@@ -191,7 +191,7 @@ impl SampledKeys {
     }
 }
 
-#[inline(always)]
+#[inline]
 fn priority_of(word: u64) -> u32 {
     (word >> u32::BITS) as u32
 }

@@ -131,7 +131,7 @@ fn put_entry(entry: &LogEntry, out: &mut BytesMut) -> Result<(), WireError> {
     Ok(())
 }
 
-#[inline(always)]
+#[inline]
 fn read_entry(rest: &mut Bytes) -> Result<LogEntry, WireError> {
     let short = |_| invalid_body(LABEL, "the message is truncated");
     let term = rest.try_get_u64_le().map_err(short)?;

@@ -102,7 +102,7 @@ impl<'c> SplitChain<'c> {
 
 /// Returns whether `charges` has a split chain or a balance, which the table cannot decide on its
 /// own.
-#[inline(always)]
+#[inline]
 pub fn has_payment(charges: &[Charge]) -> bool {
     charges.iter().any(Charge::is_payment)
 }

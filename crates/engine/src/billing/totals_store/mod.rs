@@ -83,7 +83,7 @@ pub(crate) struct TotalsWriter(Totals);
 impl Deref for TotalsWriter {
     type Target = Totals;
 
-    #[inline(always)]
+    #[inline]
     fn deref(&self) -> &Totals {
         &self.0
     }

@@ -27,7 +27,7 @@ impl Totals {
     }
 
     /// Returns whether there are any series, including ended ones.
-    #[inline(always)]
+    #[inline]
     pub fn is_in_use(&self) -> bool {
         self.is_in_use.load(Ordering::Relaxed)
     }

@@ -113,7 +113,6 @@ impl<'a> CheckAnswer<'a> {
             write_rendered(&mut writer, item, loaded, decision, readings, limits, text);
         }
         if let Some(permit) = permit {
-            cold_path();
             writer.permit(&convert::permit(*permit));
         }
         if op == Op::RESERVE {
@@ -124,7 +123,7 @@ impl<'a> CheckAnswer<'a> {
     }
 
     /// Appends the response without the blocks that may be omitted.
-    #[inline(always)]
+    #[inline]
     pub(super) fn encode_shortest(&self, op: Op, envelope: Envelope, out: &mut Vec<u8>) {
         cold_path();
         // What remains has a bounded size.
@@ -135,7 +134,6 @@ impl<'a> CheckAnswer<'a> {
 /// Returns when to retry a denied check, or when to serve a delayed one.
 #[inline(always)]
 fn retry_time(decision: &Decision, readings: &[Reading]) -> Retry {
-    cold_path();
     match (decision.verdict, decision.binding.and_then(|at| readings.get(at))) {
         (Verdict::Allow, _) => Retry::After(decision.delay.get()),
         (Verdict::Deny, Some(reading)) => convert::retry(reading.retry()),
@@ -189,7 +187,7 @@ fn write_rendered(
 }
 
 /// Returns the index on the wire of the limit at `position` among a check's charges.
-#[inline(always)]
+#[inline]
 fn limit_index(limits: &[u16], position: usize) -> Option<u16> {
     match limits {
         [] => u16::try_from(position).ok(),
@@ -213,7 +211,7 @@ struct RenderedBlock<'w, 'b> {
 }
 
 impl ReplyWriter for RenderedBlock<'_, '_> {
-    #[inline(always)]
+    #[inline]
     fn status(&mut self, status: u16) {
         self.writer.begin_rendered(status);
     }
@@ -223,7 +221,7 @@ impl ReplyWriter for RenderedBlock<'_, '_> {
         self.writer.integer_header(index, value);
     }
 
-    #[inline(always)]
+    #[inline]
     fn text_header(&mut self, index: usize, write: impl FnOnce(&mut String) -> bool) {
         self.text.clear();
         if write(self.text) {
@@ -231,7 +229,7 @@ impl ReplyWriter for RenderedBlock<'_, '_> {
         }
     }
 
-    #[inline(always)]
+    #[inline]
     fn body(&mut self, content_type: ContentType<'_>, write: impl FnOnce(&mut String)) {
         self.text.clear();
         write(self.text);

@@ -53,7 +53,7 @@ pub(super) enum RequestError {
 }
 
 /// Returns `error`, and tells the compiler to optimize for valid requests.
-#[inline(always)]
+#[inline]
 pub(super) fn refuse<T>(error: RequestError) -> Result<T, RequestError> {
     core::hint::cold_path();
     Err(error)

@@ -343,7 +343,6 @@ impl Session {
         };
         let mut timeout = check.deadline_nanos;
         if is_attempt && let Some(waits) = &self.permit_waits {
-            cold_path();
             let resumed = if let Waiting::Resumed(ticket) = waiting { Some(ticket) } else { None };
             let resumed = resumed.map(|ticket| tollkeeper_service::Ticket(ticket.0));
             let (service, now) = (&context.decider.service, context.clock.now().time);
@@ -494,7 +493,7 @@ impl Session {
 }
 
 impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
-    #[inline(always)]
+    #[inline]
     fn add_reserve(
         &self,
         access: &Access,
@@ -517,7 +516,7 @@ impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
     }
 
     /// Adds a request that changes a counter, a permit or a reservation without a check.
-    #[inline(always)]
+    #[inline]
     fn add_change(
         &self,
         access: &Access,
@@ -583,7 +582,7 @@ impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
         })
     }
 
-    #[inline(always)]
+    #[inline]
     fn allowed_handle(
         &self,
         access: &Access,
@@ -595,7 +594,7 @@ impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
     }
 
     /// Fails if the request must not be forwarded and another node is the leader.
-    #[inline(always)]
+    #[inline]
     fn check_forwarding(&self, no_forward: bool) -> Result<(), RequestError> {
         if no_forward && let Some(leader) = self.decider.service.peers().other_leader() {
             return refuse(RequestError::NotLeader(leader));

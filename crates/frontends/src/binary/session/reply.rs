@@ -63,7 +63,6 @@ impl Session {
                     encoded_from = end as usize;
                 }
                 ReplySource::Batch { items, no_reply } => {
-                    cold_path();
                     let (items, rest) = replies.as_slice().split_at(items as usize);
                     replies = rest.iter();
                     let begin = out.len();
@@ -187,7 +186,6 @@ impl Session {
         if let Some(permit) = &decision.permit
             && item.is_tied_to_connection()
         {
-            cold_path();
             self.tied_permits.push(TiedPermit { permit: permit.id, id: item.id() });
         }
         let answer =

@@ -141,7 +141,7 @@ impl<'a> Facts<'a> {
 
     /// Returns the value in `slot`, or the resolved account for the slot of `account`. A value in
     /// the request takes precedence over one recorded for the account.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn value(&self, slot: u16) -> Option<&'a [u8]> {
         if self.account_slot == Some(slot) {
             return self.account;

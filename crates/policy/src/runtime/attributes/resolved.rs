@@ -70,7 +70,7 @@ impl Resolved {
     }
 
     /// Removes everything that was appended to the buffers for this request.
-    #[inline(always)]
+    #[inline]
     pub(in crate::runtime) fn discard(&self, charges: &mut Vec<Charge>, limits: &mut Vec<u16>) {
         charges.truncate(self.charges_at);
         limits.truncate(self.limits_at);

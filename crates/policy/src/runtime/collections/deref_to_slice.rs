@@ -9,7 +9,7 @@ macro_rules! deref_to_slice {
         impl core::ops::Deref for $wrapper {
             type Target = [$element];
 
-            #[inline(always)]
+            #[inline]
             fn deref(&self) -> &[$element] {
                 &self.list
             }
@@ -19,7 +19,7 @@ macro_rules! deref_to_slice {
             type Item = &'a $element;
             type IntoIter = core::slice::Iter<'a, $element>;
 
-            #[inline(always)]
+            #[inline]
             fn into_iter(self) -> Self::IntoIter {
                 self.list.iter()
             }

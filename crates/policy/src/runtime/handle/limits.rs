@@ -52,7 +52,7 @@ impl Limits {
             .map(|(_, index)| index)
     }
 
-    #[inline(always)]
+    #[inline]
     pub fn has_totals(&self) -> bool {
         self.has_totals
     }

@@ -64,7 +64,7 @@ impl<T> Setting<T> {
         }
     }
 
-    #[inline(always)]
+    #[inline]
     fn text_in<'f>(&self, facts: &Facts<'f>) -> Result<&'f [u8], WindowError> {
         match *self {
             Self::Fixed(_) => Ok(&[]),

@@ -248,7 +248,7 @@ impl Limit {
         context.overrides.is_some_and(|all| all.find_allow(self.id, context.now).is_some())
     }
 
-    #[inline(always)]
+    #[inline]
     fn move_to_window(
         &self,
         quota: &mut Calendar,

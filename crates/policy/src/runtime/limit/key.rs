@@ -163,7 +163,7 @@ impl KeyPart {
     }
 }
 
-#[inline(always)]
+#[inline]
 fn check_length(slot: u16, value: &[u8]) -> Result<&[u8], BadSlot> {
     if value.len() > KEY_VALUE_BYTES_MAX {
         let problem = ValueProblem::TooLong { bytes: value.len(), bytes_max: KEY_VALUE_BYTES_MAX };

@@ -43,7 +43,7 @@ impl LimitsId {
         Self(Arc::new(()))
     }
 
-    #[inline(always)]
+    #[inline]
     fn address(&self) -> u64 {
         Arc::as_ptr(&self.0).addr() as u64
     }
@@ -106,7 +106,7 @@ impl core::fmt::Debug for PlanCache {
 impl PlanCache {
     /// Returns the steps for a request with these facts at the calendar time `now`. `id` identifies
     /// `limits`.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn steps(
         &mut self,
         id: &LimitsId,
@@ -165,7 +165,7 @@ impl PlanCache {
 }
 
 /// An unkeyed hash is enough, because only the policy determines which inputs exist.
-#[inline(always)]
+#[inline]
 fn plan_hash(id: &LimitsId, tier: Option<u16>, matched: &[u64]) -> u64 {
     let mix = |hash: u64, word: &u64| {
         let product = u128::from(hash ^ word) * u128::from(MULTIPLIER);

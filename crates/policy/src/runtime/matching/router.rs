@@ -87,7 +87,6 @@ impl RouteNode {
         if self.literals.is_empty() {
             return None;
         }
-        core::hint::cold_path();
         let (segment, rest) = split_segment(path);
         Some((self.literal_child(segment)?, rest))
     }
@@ -527,7 +526,7 @@ impl RouteSearch<'_> {
     }
 }
 
-#[inline(always)]
+#[inline]
 fn mark(ends: &[RouteEnd], method: Option<u16>, matched: &mut [u64]) {
     for end in ends {
         if end.method.is_none() || end.method == method {

@@ -55,7 +55,7 @@ pub struct AccountAndTier<'a> {
 
 impl Handle {
     /// Derives the request's facts. Fails if the method or path is required but missing.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn facts<'f>(
         &'f self,
         request: &Request<'f>,

@@ -145,7 +145,6 @@ impl Handle {
             || !self.rules.scopes.is_empty()
             || self.slots.address.is_some()
         {
-            cold_path();
             resolved.rule = self.screen(&facts, context)?;
             if resolved.rule.is_some() {
                 resolved.unmatched = false;
@@ -171,7 +170,6 @@ impl Handle {
         }
 
         if self.limits.has_chains() {
-            cold_path();
             let request_charges =
                 RequestCharges { count: charges.len() - resolved.charges_at, charges, limits };
             resolved.has_zero_cost |=
@@ -574,7 +572,7 @@ fn append_computed(
     Ok(false)
 }
 
-#[inline(always)]
+#[inline]
 fn handle_charge_error(
     limit: &Limit,
     index: u16,

@@ -29,7 +29,7 @@ pub(in crate::check) struct BeforeSubmit<'a> {
 }
 
 impl<'a> BeforeSubmit<'a> {
-    #[inline(always)]
+    #[inline]
     pub(in crate::check) fn new(
         service: &'a Service,
         loaded: &'a LoadedPolicy,
@@ -42,7 +42,7 @@ impl<'a> BeforeSubmit<'a> {
 
     /// Returns false if `batch` has no capacity for the request and its events. They take up to
     /// three commands: the account event, the request itself, and the events at the end.
-    #[inline(always)]
+    #[inline]
     pub(in crate::check) fn admit(&mut self, item: ItemView<'_>, batch: &CommandBatch) -> bool {
         self.needs_name = self.totals.is_in_use() && lacks_name(item, self.loaded, self.totals);
         let has_events =
@@ -52,13 +52,13 @@ impl<'a> BeforeSubmit<'a> {
     }
 
     /// Returns whether the admitted request has a name that only the log can record.
-    #[inline(always)]
+    #[inline]
     pub(in crate::check) fn needs_name(&self) -> bool {
         self.needs_name
     }
 
     /// Collects the events of the admitted request.
-    #[inline(always)]
+    #[inline]
     pub(in crate::check) fn prepare(
         &mut self,
         item: ItemView<'_>,
@@ -95,7 +95,7 @@ impl<'a> BeforeSubmit<'a> {
 
     /// Appends the events. If the batch changes totals, the node must learn its outcomes even after
     /// the callers have their responses.
-    #[inline(always)]
+    #[inline]
     pub(in crate::check) fn finish(self, batch: &mut CommandBatch) {
         batch.push_events(&self.events);
         batch.wants_late_outcomes = self.totals.is_in_use()

@@ -140,7 +140,7 @@ fn is_shadow_overrun(charge: &Charge, reading: &Reading) -> bool {
 
 /// Returns whether `charge` is a retroactive cost on a blocked quota, which has no window to count
 /// it in.
-#[inline(always)]
+#[inline]
 fn is_blocked_retroactive(charge: &Charge, charges: &[Charge]) -> bool {
     is_all_blocked(charge, charges) && charge.on.is_retroactive() && charge.cost > 0
 }

@@ -43,7 +43,7 @@ pub(super) struct StoredPart {
 }
 
 impl StoredPart {
-    #[inline(always)]
+    #[inline]
     pub(super) fn values<'t>(&self, text: &'t [u8]) -> PackedValues<'t> {
         PackedValues { presence: self.presence, bytes: &text[self.values_start..] }
     }
@@ -160,7 +160,7 @@ impl Inputs {
         self.skipped.clear();
     }
 
-    #[inline(always)]
+    #[inline]
     pub(super) fn with_request<R>(
         &self,
         part: &StoredPart,
@@ -243,7 +243,6 @@ impl Inputs {
         costs: &[u64],
     ) -> usize {
         if handle.slots().declares_attributes() {
-            cold_path();
             return values
                 .with_slots(|values| self.store(handle, &Request { values, costs }, None));
         }

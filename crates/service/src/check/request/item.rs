@@ -373,13 +373,13 @@ impl Item {
     }
 
     /// Returns the index of a finished item's outcome.
-    #[inline(always)]
+    #[inline]
     pub(in crate::check) fn counted_outcome(&self) -> Option<usize> {
         if let ItemStage::Counted(outcome) = self.stage { Some(outcome) } else { None }
     }
 
     /// Returns whether the item is a check that has yet to be resolved.
-    #[inline(always)]
+    #[inline]
     pub(super) fn is_unresolved_check(&self) -> bool {
         matches!(
             (&self.stage, &self.operation),
@@ -416,7 +416,7 @@ impl Item {
 
     /// Returns the intent of a new check that the policy's limits decide and charge, and `None` for any
     /// other item.
-    #[inline(always)]
+    #[inline]
     pub(super) fn new_ordinary_check(&self) -> Option<&Intent> {
         match (&self.stage, &self.operation) {
             (ItemStage::New, Operation::Check { resolved: Some(resolved), intent, .. })

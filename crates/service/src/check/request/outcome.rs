@@ -130,20 +130,20 @@ impl<'a> ItemView<'a> {
         self.requests.item(self.index).uncommon_outcome()
     }
 
-    #[inline(always)]
+    #[inline]
     fn decided(self, decision: &'a Decision, readings: &'a [Reading]) -> ItemOutcome<'a> {
         let limits = if readings.is_empty() { &[] } else { self.limits() };
         ItemOutcome::Decided { decision, readings, limits }
     }
 
     /// Returns the outcome at an index that the item's stage has named.
-    #[inline(always)]
+    #[inline]
     pub(in crate::check) fn engine_outcome(self, outcome: usize) -> &'a batch::Outcome {
         &self.requests.outcomes.list[outcome]
     }
 
     /// Returns the readings of the outcome at an index that the item's stage has named.
-    #[inline(always)]
+    #[inline]
     pub(in crate::check) fn readings_at(self, outcome: usize) -> &'a [Reading] {
         self.requests.outcomes.readings(outcome)
     }
@@ -264,7 +264,6 @@ impl<'a> ItemView<'a> {
         if handle.try_render_numbers(decision, readings, out).is_some() {
             return Some(());
         }
-        cold_path();
         self.render_templates(handle, loaded, decision, readings, limits, out)
     }
 
@@ -304,7 +303,7 @@ impl<'a> ItemView<'a> {
 
 impl Requests {
     /// Stores an outcome that did not come from the log, and returns the outcome's index.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn record_outcome(
         &mut self,
         index: usize,
@@ -318,7 +317,7 @@ impl Requests {
     }
 
     /// Like [`Self::record_outcome`], for a command that this node's state has applied.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn record_details(
         &mut self,
         index: usize,
@@ -356,7 +355,7 @@ impl Requests {
 
     /// Finishes the items from `indexes.start` on that have an outcome other than a refusal. Returns
     /// their indexes, and whether any of them costs nothing on some limit.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn finish_applied(&mut self, indexes: Range<usize>) -> (Range<usize>, bool) {
         let (mut finished, mut has_zero_cost) = (indexes.start..indexes.start, false);
         for item in &mut self.items[indexes] {
@@ -481,13 +480,13 @@ impl Requests {
         handle.finish(check, &context, scratch, decision, readings);
     }
 
-    #[inline(always)]
+    #[inline]
     pub(crate) fn has_any_fallback_charges(&self) -> bool {
         !self.fallback_charges.is_empty()
     }
 
     /// Returns whether the outcome at this index is a decision that does not allow its request.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn is_denied(&self, outcome: usize) -> bool {
         matches!(
             self.outcomes.list.get(outcome),

@@ -33,7 +33,7 @@ pub struct ServiceView<'a> {
 
 impl Requests {
     /// Resolves the items that are not yet resolved. An invalid item stores its error.
-    #[inline(never)]
+    #[inline]
     pub(crate) fn resolve_new(
         &mut self,
         loaded: &LoadedPolicy,
@@ -179,7 +179,7 @@ impl Requests {
 
     /// Returns the time to resolve at. Reads the clock at most once for all items, and only if the
     /// result can depend on the time.
-    #[inline(always)]
+    #[inline]
     fn calendar_time_for(
         &mut self,
         handle: &Handle,

@@ -15,7 +15,7 @@ use super::inputs::StoredPart;
 use super::{ItemView, Operation};
 
 impl<'a> ItemView<'a> {
-    #[inline(always)]
+    #[inline]
     pub fn handle(self, loaded: &LoadedPolicy) -> Option<&Handle> {
         loaded.policy.handle(self.item.handle)
     }
@@ -31,7 +31,7 @@ impl<'a> ItemView<'a> {
     }
 
     /// Returns the handle's index for the limit of each charge of a check. Empty for other items.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn limits(self) -> &'a [u16] {
         self.item.resolved().map_or(&[], |resolved| &self.requests.limits[resolved.limits()])
     }
@@ -118,7 +118,7 @@ impl<'a> ItemView<'a> {
         values.with_slots(|values| *values.get(usize::from(slot))?)
     }
 
-    #[inline(always)]
+    #[inline]
     fn stored_parts(self) -> &'a [StoredPart] {
         &self.requests.inputs.parts[self.item.parts()]
     }

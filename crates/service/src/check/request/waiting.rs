@@ -55,7 +55,7 @@ impl Requests {
     }
 
     /// Returns whether any item is an attempt of a check that may wait.
-    #[inline(always)]
+    #[inline]
     pub fn has_attempts(&self) -> bool {
         !self.tickets.is_empty()
     }

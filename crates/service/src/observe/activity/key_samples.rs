@@ -48,7 +48,7 @@ struct SampleBuffer {
 
 impl KeySampler {
     /// Counts a check, and returns whether to sample it.
-    #[inline(always)]
+    #[inline]
     pub(super) fn is_due(&mut self) -> bool {
         self.phase = self.phase.wrapping_add(PHASE_STEP);
         self.phase <= self.shared.threshold.load(Ordering::Relaxed)

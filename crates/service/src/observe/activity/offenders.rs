@@ -65,7 +65,7 @@ pub(crate) struct OffenderRecorder {
 
 impl OffenderRecorder {
     /// Whether `reading` is worth recording. For most checks, this test is the only overhead.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn is_notable(reading: &Reading) -> bool {
         !reading.fits || reading.is_over_half()
     }
@@ -93,7 +93,7 @@ impl OffenderRecorder {
     }
 
     /// Counts a check, and returns whether to pass it to [`Self::record_sample`].
-    #[inline(always)]
+    #[inline]
     pub(crate) fn is_sample_due(&mut self) -> bool {
         self.sampler.is_due()
     }

@@ -75,7 +75,7 @@ pub(crate) struct DenialRecorder {
 impl DenialRecorder {
     /// Counts `hit` if the tally already has its key. Returns `false` if the caller must use
     /// [`Self::record_key`] instead, which is never the case while recording is disabled.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn record_repeat(&mut self, hit: DenialHit) -> bool {
         self.tallies.tally().is_none_or(|tally| tally.count_existing(hit).is_ok())
     }
