@@ -94,7 +94,7 @@ pub(super) struct Connection {
     /// Whether to close once `unsent` is written.
     should_close: bool,
     /// Whether the current poll wrote replies. If so, the worker's queue still holds their
-    /// requests.
+    /// requests, unless the rest of their read waits for the log.
     has_just_replied: bool,
     /// Accounts for a partial frame and unsent replies. Exceeding the budget closes the connection.
     buffer_memory: BufferMemoryGuard,

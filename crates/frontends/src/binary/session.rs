@@ -1,5 +1,4 @@
-//! The protocol state machine of one connection. It has no socket, and decides by the caller's
-//! [`DecisionClock`].
+//! The protocol state machine of one connection. It never touches the socket.
 //!
 //! ```text
 //! bytes ── parse ──> ReplyQueue ── the service decides ── reply ──> bytes
@@ -253,7 +252,7 @@ impl Session {
         context.record_metrics(progress.frames, progress.should_close);
 
         if let Some(must_wait) = must_wait {
-            if must_wait.allows_early_responses() && queue.requests.has_share_decisions() {
+            if must_wait.has_early_responses(&queue.requests) {
                 self.reply_from_shares(queue, &mut context, out);
             }
             progress.is_pending = true;

@@ -76,8 +76,9 @@ impl<'a> DeferredWrites<'a> {
             self.lock().enqueue_event(event);
             self.local.notify_deferred_writes();
         } else {
-            let command = BillingCommand::Event(event, self.core.now(), self.core.growth_budget());
-            self.core.state.apply_billing(command);
+            let state = &self.core.state;
+            let growth_budget = state.refresh_headroom(&state.table()).growth_budget();
+            state.apply_billing(BillingCommand::Event(event, self.core.now(), growth_budget));
         }
     }
 

@@ -176,7 +176,9 @@ impl RequestBatch {
             let (loaded, now) =
                 (if must_deny { Arc::clone(self.loaded()) } else { current }, service.now().time);
             self.restart(index, loaded);
-            waits.begin_attempt(&service, self, index, Some(ticket), bound, now);
+            if waiter.is_some() {
+                waits.begin_attempt(&service, self, index, Some(ticket), bound, now);
+            }
             if must_deny {
                 self.item_mut(index).deny_as_last_attempt();
             } else if !may_wait || attempts >= ATTEMPTS_MAX {

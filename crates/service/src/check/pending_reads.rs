@@ -34,7 +34,7 @@ pub enum Reordering {
     Never,
     /// Checks that quota shares may decide, and their responses.
     SharesOnly,
-    /// All requests, but the read's responses follow those of earlier reads.
+    /// All requests, but the read is finished only after the earlier reads.
     Requests,
     /// All requests and their responses.
     Responses,
@@ -45,7 +45,7 @@ pub enum Reordering {
 enum ReadOrdering {
     /// Submitted. Later reads may be submitted, and may get their responses first.
     Concurrent,
-    /// Like `Concurrent`, but the responses wait until all earlier reads have had theirs.
+    /// Like `Concurrent`, but finished only after all earlier reads.
     Sequenced,
     /// Submitted. The connection reads nothing more until this read is decided.
     Blocking,
@@ -58,9 +58,9 @@ enum ReadOrdering {
 pub struct MustWait(ReadOrdering);
 
 impl MustWait {
-    /// Returns whether the read may get some responses before earlier reads get theirs.
-    pub fn allows_early_responses(&self) -> bool {
-        matches!(self.0, ReadOrdering::Concurrent | ReadOrdering::Sequenced)
+    /// Returns whether the checks of `batch` that quota shares have decided get their responses now.
+    pub fn has_early_responses(&self, batch: &Batch) -> bool {
+        self.0 != ReadOrdering::Blocking && batch.is_in_log() && batch.has_share_decisions()
     }
 }
 

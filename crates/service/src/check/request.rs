@@ -182,7 +182,7 @@ impl Requests {
 
     /// Returns whether any item was decided from a quota share.
     #[inline]
-    pub fn has_share_decisions(&self) -> bool {
+    pub(super) fn has_share_decisions(&self) -> bool {
         self.has_share_decisions
     }
 

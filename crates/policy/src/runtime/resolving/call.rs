@@ -196,8 +196,8 @@ impl Handle {
     }
 
     /// Completes the engine's decision on `check` with what only the policy knows: the limits on
-    /// which the request is [free](super::zero_cost) allow it, and a block among the overrides of
-    /// `context` has a retry time if it [ends](super::block_end). Idempotent.
+    /// which the request is free allow it, and a block among the overrides of
+    /// `context` has a retry time if it ends. Idempotent.
     pub fn finish(
         &self,
         check: ResolvedCheck<'_>,

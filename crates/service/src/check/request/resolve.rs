@@ -1,4 +1,4 @@
-//! Resolves an item into [charges](Charge): the policy determines which
+//! Resolves an item into [charges](tollkeeper_engine::charge::Charge): the policy determines which
 //! limits apply, which counter of each is used, and what the item costs.
 //!
 //! # Policy changes
