@@ -647,7 +647,7 @@ impl<'b> Writer<'b> {
     }
 
     /// Overwrites bytes that were written at `position`.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn patch<const N: usize>(&mut self, position: usize, bytes: [u8; N]) {
         self.out[position..position + N].copy_from_slice(&bytes);
     }

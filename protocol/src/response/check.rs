@@ -400,7 +400,7 @@ impl<'b> AnswerWriter<'b> {
     }
 
     /// Like [`Self::header`], with `value` in decimal.
-    #[inline]
+    #[inline(always)]
     pub fn integer_header(&mut self, index: usize, value: u64) {
         if self.writer.check("slot", index as u64, u64::from(u64::BITS) - 1) {
             self.presence |= 1 << index;

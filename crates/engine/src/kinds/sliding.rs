@@ -173,13 +173,13 @@ impl<'w> PackedRing<'w> {
         u64::MAX >> (64 - self.bits)
     }
 
-    #[inline]
+    #[inline(always)]
     fn count(&self, index: usize) -> u64 {
         let (word, shift) = self.locate(index);
         word.load(Ordering::Relaxed) >> shift & self.mask()
     }
 
-    #[inline]
+    #[inline(always)]
     fn set_count(&self, index: usize, count: u64) {
         debug_assert!(count <= self.mask(), "the ring is wide enough for the count");
         let (word, shift) = self.locate(index);

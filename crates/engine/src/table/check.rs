@@ -297,7 +297,7 @@ impl Pinned<'_> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn try_one(&self, charge: &Charge, now: &Now, read: &mut Reading) -> Option<Verdict> {
         match self.try_one_bucket(charge, *now) {
             Some(reading) => *read = reading,

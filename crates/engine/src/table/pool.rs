@@ -265,7 +265,7 @@ impl<T: Piece> Pool<T> {
 
     /// Returns a piece. The caller must own the piece, or must have stayed pinned since a time when
     /// the piece was in use or on the pool-wide free list.
-    #[inline]
+    #[inline(always)]
     pub(super) fn piece(&self, piece: u32) -> &T {
         let (block, index) = locate::<T>(piece);
         // Acquire pairs with the compare-and-swap in `ensure_block`.

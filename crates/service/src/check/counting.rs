@@ -90,7 +90,7 @@ impl Decider {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn count_decision(
         &mut self,
         item: ItemView<'_>,
@@ -331,7 +331,7 @@ impl Decider {
     }
 
     /// Records the result of each charge of a check.
-    #[inline]
+    #[inline(always)]
     fn count_charges(
         &mut self,
         item: ItemView<'_>,

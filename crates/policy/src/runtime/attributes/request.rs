@@ -28,7 +28,7 @@ pub struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    #[inline]
+    #[inline(always)]
     pub(crate) fn value(&self, slot: u16) -> Option<&'a [u8]> {
         self.values.get(usize::from(slot)).copied().flatten()
     }
@@ -141,7 +141,7 @@ impl<'a> Facts<'a> {
 
     /// Returns the value in `slot`, or the resolved account for the slot of `account`. A value in
     /// the request takes precedence over one recorded for the account.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn value(&self, slot: u16) -> Option<&'a [u8]> {
         if self.account_slot == Some(slot) {
             return self.account;

@@ -87,6 +87,7 @@ impl RouteNode {
         if self.literals.is_empty() {
             return None;
         }
+        core::hint::cold_path();
         let (segment, rest) = split_segment(path);
         Some((self.literal_child(segment)?, rest))
     }
