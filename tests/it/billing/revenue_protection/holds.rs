@@ -79,7 +79,13 @@ fn an_explanation_names_the_link_that_a_check_would_charge() {
     operate(&daemon, "credits grant shop.credits account=acme 200 --id o1").assert_success();
     reserve(&daemon, json!({ "cost": 4000 }));
     let stdout = operate(&daemon, "explain shop / account=acme --cost 30").assert_success().stdout;
-    assert!(stdout.starts_with("allow plan"), "{stdout}");
+    let payers: Vec<&str> = stdout.lines().filter(|line| line.contains("· pays")).collect();
+    assert!(matches!(payers[..], [payer] if payer.contains("plan.month")), "{stdout}");
+    assert!(stdout.starts_with("allow overage"), "{stdout}");
+
+    let answer = check(&daemon, 30);
+    assert_eq!(answer["paid_by"], json!(["plan"]));
+    assert_eq!(answer["binding"]["name"], "overage");
 }
 
 #[test]
