@@ -132,7 +132,7 @@ impl Connection {
 
     /// Returns whether the client may have disconnected before receiving a decision.
     fn may_have_lost_decision(&self) -> bool {
-        self.session.backlog().awaits_decision()
+        self.session.backlog().reads.awaits_decision()
             || self.has_just_replied && self.state.borrow().workspace.queue.has_checks()
     }
 
@@ -379,7 +379,7 @@ impl Connection {
             let nanos = ended_at.since(began_at).get();
             workspace.decider.cells.record_duration(nanos, progress.frames as u64);
             self.finish_read(&progress, has_filled_buffer, ended_at);
-        } else if self.session.backlog().is_blocked() {
+        } else if progress.is_blocking {
             self.is_busy = false;
         } else {
             self.finish_read(&progress, has_filled_buffer, began_at);
@@ -417,11 +417,10 @@ impl Connection {
         let (mut has_replied, mut has_overdue) = (false, false);
         // One entry often decides many reads, whose replies share a write.
         while state.out.len() < WRITE_BUFFER_BYTES_MAX {
-            let was_blocked = self.session.backlog().is_blocked();
             let Some(read) = self.session.poll_decided(&mut state.workspace, context) else {
                 break;
             };
-            has_overdue |= self.reply_to_read(read, was_blocked, state);
+            has_overdue |= self.reply_to_read(read, state);
             has_replied = true;
         }
         if !has_replied {
@@ -436,19 +435,14 @@ impl Connection {
 
     /// Appends a decided read's replies to the worker's output. Reports the checks that missed their
     /// deadlines, and returns whether there were any.
-    fn reply_to_read(
-        &mut self,
-        read: PendingRead,
-        was_blocked: bool,
-        state: &mut WorkerState,
-    ) -> bool {
+    fn reply_to_read(&mut self, read: PendingRead, state: &mut WorkerState) -> bool {
         let PendingRead { progress, read_at, started_at, .. } = read;
         let WorkerState { workspace, clock, out, .. } = state;
         self.session.write_replies(read, workspace, &mut clock.decision_clock(), out);
         let ended_at = clock.time();
         let nanos = ended_at.since(read_at).get();
         workspace.decider.cells.record_duration(nanos, progress.frames as u64);
-        if was_blocked && !self.session.backlog().is_blocked() {
+        if progress.is_blocking {
             self.finish_read(&progress, false, ended_at);
         }
 

@@ -13,8 +13,6 @@
 
 mod queue;
 
-mod backlog;
-
 mod parse;
 
 mod values;
@@ -60,7 +58,7 @@ use error::encode_error;
 use queue::ReplyQueue;
 use waits::Waits;
 
-pub(super) use backlog::{Backlog, ParseProgress, PendingRead};
+pub(super) use queue::{Backlog, ParseProgress, PendingRead};
 
 /// How many requests a standalone node queues before it decides them and checks the size of the
 /// output. Replies may be long, so one read could otherwise far exceed `WRITE_BUFFER_BYTES_MAX`.
@@ -197,9 +195,12 @@ impl Session {
         &self.backlog
     }
 
-    fn reordering(&self) -> Reordering {
+    fn reordering(&self, queue: &ReplyQueue) -> Reordering {
         match self.state {
             SessionState::Open if self.auth_delay.is_some() => Reordering::Never,
+            SessionState::Open if self.may_reorder && queue.has_ordered_replies() => {
+                Reordering::Requests
+            }
             SessionState::Open if self.may_reorder => Reordering::Responses,
             SessionState::Open => Reordering::SharesOnly,
             _ => Reordering::Never,
@@ -234,8 +235,9 @@ impl Session {
         let must_wait = loop {
             queue.begin(Arc::clone(&loaded));
             self.parse(queue, &mut context, input, &mut progress, long_max);
+            let (reordering, reads) = (self.reordering(queue), &self.backlog.reads);
             let must_wait =
-                self.backlog.submit(queue, self.reordering(), context.decider, context.clock);
+                reads.submit(&mut queue.requests, reordering, context.decider, context.clock);
             if must_wait.is_some() {
                 break must_wait;
             }
@@ -255,7 +257,7 @@ impl Session {
             if must_wait.has_early_responses(&queue.requests) {
                 self.reply_from_shares(queue, &mut context, out);
             }
-            progress.is_pending = true;
+            (progress.is_pending, progress.is_blocking) = (true, must_wait.is_blocking());
             let (queue, started_at) = (workspace.take_queue(), SystemClock::raw());
             self.backlog.push(PendingRead { queue, progress, read_at, started_at }, must_wait);
         }
@@ -324,7 +326,7 @@ impl Session {
         let (consumed, should_close) =
             (input.len() - rest.len(), self.state == SessionState::Closed);
         *progress =
-            ParseProgress { consumed, frames, replies, has_more, should_close, is_pending: false };
+            ParseProgress { consumed, frames, replies, has_more, should_close, ..*progress };
     }
 
     /// Closes the session if `rest`, which is the end of `input`, starts with an invalid length.

@@ -35,11 +35,11 @@ use crate::observe::tail::Caller;
 use crate::{Consensus, Core, LoadedPolicy, Service};
 
 use super::billing::estimate_calendar;
-use super::command_builder::{CommandBuilder, CommandSummary};
 use super::decide::Decider;
+use super::decision_path::{CommandBuilder, CommandSummary};
 use super::denial_shortcut::EarlierReads;
 use super::error::CheckError;
-use super::permit_denials::deny_out_of_turn;
+use super::permit_waits::deny_out_of_turn;
 use super::reconciliation::InFlightFallbacks;
 use super::request::{ItemStage, ItemView, Operation, RefusedItem, Requests, ServiceView};
 

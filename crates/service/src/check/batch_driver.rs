@@ -16,8 +16,8 @@ use tollkeeper_engine::time::Now;
 use crate::{BatchReply, Service};
 
 use super::batch::{Batch, Next, Submission};
-use super::command_builder::CommandBuilder;
 use super::decide::Decider;
+use super::decision_path::CommandBuilder;
 use super::denial_shortcut::EarlierReads;
 use super::relay::RelayPoller;
 

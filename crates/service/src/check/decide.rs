@@ -27,13 +27,14 @@ use crate::{CheckError, LoadedPolicy, Service, TokenValidity};
 use super::billing::complete_totals;
 use super::billing::mode_gaps::record_unbilled_gaps;
 use super::billing::names::is_for_account;
-use super::command_builder::CommandBuilder;
-use super::deadline::DeadlineClock;
+use super::decision_path::CommandBuilder;
 use super::local_fallback::Fallback;
 use super::memory_gate::MemoryGate;
 use super::new_keys::decide_new_key_item;
-use super::permit_denials::deny_undecided;
-use super::request::{Intent, ItemStage, Operation, Owner, RefusedItem, Requests, ServiceView};
+use super::permit_waits::deny_undecided;
+use super::request::{
+    DeadlineClock, Intent, ItemStage, Operation, Owner, RefusedItem, Requests, ServiceView,
+};
 
 /// The buffers and metric cells with which one frontend thread resolves and decides requests.
 pub struct Decider {

@@ -1,7 +1,8 @@
-//! Selects how each request is decided.
+//! Selects how each request is decided in a cluster, and builds the command batch for the requests that
+//! need the log. No I/O.
 //!
 //! The log can decide any request, but only after a quorum has stored the entry and this node has
-//! applied it. No other path waits. [`PathSelector::select`] returns the first [`DecisionPath`]
+//! applied it. No other path waits. `PathSelector::select` returns the first `DecisionPath`
 //! whose conditions hold:
 //!
 //! 1. `LocalTable`: the node is standalone, or the request changes no counter.
@@ -15,25 +16,149 @@
 //!
 //! A request that is past its deadline or too large for the log is rejected instead.
 //!
-//! `decide.rs` implements the first path, `local_fallback.rs` the fourth, and `command_builder.rs`
-//! the others. A standalone node always takes the first path, so it creates no selector.
+//! `decide.rs` implements the first path, and `local_fallback.rs` the fourth. A standalone node always
+//! takes the first path, so it builds no command batch.
 
-use tollkeeper_engine::batch::{Command, LogHealth, SubmitError};
+use tollkeeper_engine::batch::{Command, CommandBatch, LogHealth, Outcome, SubmitError};
 use tollkeeper_engine::charge::{Amend, CHARGES_MAX, Charge};
 use tollkeeper_engine::decision::{Decision, Reading, Refusal, Verdict};
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::table::{DecisionClock, Lookahead, Pinned};
 use tollkeeper_engine::time::Now;
 
-use crate::Consensus;
+use crate::{Consensus, Core, LoadedPolicy, Service};
 
-use super::deadline::DeadlineClock;
+use super::billing::BeforeSubmit;
 use super::denial_shortcut::{ChargedKeys, EarlierReads};
 use super::error::CheckError;
-use super::request::{Attempt, Item, Operation, Requests};
+use super::request::{
+    Attempt, DeadlineClock, Item, ItemStage, ItemView, Operation, Owner, Requests, ServiceView,
+};
+
+/// The buffers for one command batch at a time.
+#[derive(Default)]
+pub(super) struct CommandBuilder {
+    commands: CommandBatch,
+    /// The readings of a check that is decided without the log.
+    readings: Vec<Reading>,
+}
+
+/// What a node must remember of a command batch that is in the log.
+#[derive(Clone, Copy)]
+pub(super) struct CommandSummary {
+    /// Whether some requests must follow in another command batch.
+    pub(super) is_partial: bool,
+    /// Whether there are commands other than checks.
+    pub(super) has_others: bool,
+    /// Whether the node awaits the outcomes even after the callers have their responses. It does so for
+    /// commands that change [totals](tollkeeper_engine::billing::totals), and for a waiting check, whose
+    /// next attempt would otherwise charge it again.
+    pub(super) wants_late_outcomes: bool,
+    /// The time until the earliest deadline of the requests. If the commands miss that deadline, requests
+    /// with more time go into the next command batch, so no request fails because of another's deadline.
+    pub(super) deadline_nanos: Option<u64>,
+}
+
+impl CommandBuilder {
+    pub(super) fn commands(&self) -> &CommandBatch {
+        &self.commands
+    }
+
+    /// Selects a decision path for each new request, and collects the commands of those that need the
+    /// log. Returns `None` if there are none. Share decisions and shortcut denials get their outcomes here.
+    pub(super) fn build<F: FnMut() -> Now>(
+        &mut self,
+        service: &Service,
+        loaded: &LoadedPolicy,
+        requests: &mut Requests,
+        earlier_reads: EarlierReads<'_>,
+        log_health: LogHealth,
+        clock: &mut DecisionClock<F>,
+    ) -> Option<CommandSummary> {
+        use DecisionPath::{DenialShortcut, LocalTable, Log, Share, Unavailable};
+
+        let (log, table) = (service.log()?, service.state.table());
+        let view = ServiceView { loaded, pinned: &table.pin() };
+        let version = loaded.policy.log_version();
+        let mut selector =
+            PathSelector::new(log, &service.state, view.pinned, version, log_health, earlier_reads);
+        selector.refuses_billable = service.check.leave_state.refuses_billable();
+        if service.state.has_outstanding_shares() {
+            prefetch_shares(service, log, requests, view);
+        }
+
+        let Self { commands, readings } = self;
+        commands.clear();
+        let (mut denied, mut deadline, mut is_partial) = (0, None, false);
+        let mut billing = BeforeSubmit::new(service, loaded, requests);
+        for index in 0..requests.len() {
+            if !matches!(requests.item(index).stage(), ItemStage::New) {
+                continue;
+            }
+            if !billing.admit(requests.item(index), commands) {
+                is_partial = true;
+                break;
+            }
+            selector.needs_name = billing.needs_name();
+
+            let path = match requests.item(index).owner(&service.state, view) {
+                Owner::Client => selector.select(requests, index, clock, readings),
+                Owner::OtherApi => Err(CheckError::OtherApi),
+                Owner::Unknown => {
+                    requests.push_probe(index, commands);
+                    is_partial = true;
+                    break;
+                }
+            };
+            match path {
+                Ok(LocalTable) => {}
+                Ok(Share(decision)) => requests.record_share_decision(index, decision, readings),
+                Ok(DenialShortcut(decision)) => {
+                    denied += 1;
+                    requests.record_outcome(index, Outcome::Decided(decision), readings);
+                }
+                Ok(Log(command)) => {
+                    requests.record_before_state(index, view.pinned, clock);
+                    let item = requests.item(index);
+                    billing.prepare(item, clock.now(), commands);
+                    deadline = item.deadline().into_iter().chain(deadline).min();
+                    let number = commands.commands.len();
+                    commands.push(command, item.operands());
+                    requests.item_mut(index).submit(number, selector.is_denied_by_table);
+                }
+                Ok(Unavailable(why)) => requests.item_mut(index).reject(CheckError::Undecided(why)),
+                Err(error) => requests.item_mut(index).reject(error),
+            }
+        }
+
+        billing.finish(commands);
+        commands.wants_late_outcomes |=
+            requests.has_attempts() && requests.items().any(ItemView::needs_late_outcome);
+        if denied > 0 {
+            log.count_shortcuts(denied);
+        }
+        (!commands.commands.is_empty()).then(|| CommandSummary {
+            is_partial,
+            has_others: selector.has_other_commands,
+            wants_late_outcomes: commands.wants_late_outcomes,
+            deadline_nanos: deadline.map(|deadline| deadline.since(clock.refresh().time).get()),
+        })
+    }
+}
+
+/// Prefetches what share decisions read. Each load is a chain of cache misses, so issuing them
+/// together lets the CPU overlap them.
+fn prefetch_shares(core: &Core, log: &dyn Consensus, requests: &Requests, view: ServiceView<'_>) {
+    for charges in requests.items().map(|item| item.charges()) {
+        if core.state.has_outstanding_shares_for(charges) {
+            log.prefetch(charges, view.pinned);
+            charges.iter().for_each(|charge| view.pinned.prefetch(charge.key));
+        }
+    }
+}
 
 #[derive(Debug)]
-pub(super) enum DecisionPath {
+enum DecisionPath {
     /// Applied to this node's table, after the preceding requests.
     LocalTable,
     /// Allowed from this node's quota share, and replicated asynchronously.
@@ -47,7 +172,7 @@ pub(super) enum DecisionPath {
 }
 
 /// The path selection state for one command batch. Requests must be passed in order.
-pub(super) struct PathSelector<'a> {
+struct PathSelector<'a> {
     log: &'a dyn Consensus,
     state: &'a State,
     pinned: &'a Pinned<'a>,
@@ -60,13 +185,13 @@ pub(super) struct PathSelector<'a> {
     /// units, so neither a share decision nor a shortcut denial may overtake it.
     has_only_checks: bool,
     /// Whether this batch itself has a command other than a check.
-    pub(super) has_other_commands: bool,
+    has_other_commands: bool,
     /// Whether to keep looking for denials once a request goes to the log.
     expects_denials: bool,
     /// The keys of the connection's unapplied checks. `None` until the table denies a request.
     charged_keys: Option<ChargedKeys>,
     /// Whether the table denies the last request, which nevertheless goes to the log.
-    pub(super) is_denied_by_table: bool,
+    is_denied_by_table: bool,
     /// The cached result of `is_in_contact`, which takes a lock. `None` until first needed.
     is_in_contact: Option<bool>,
     log_health: LogHealth,
@@ -74,13 +199,13 @@ pub(super) struct PathSelector<'a> {
     lookahead: Option<Lookahead>,
     deadlines: DeadlineClock,
     /// Whether the current request must carry a customer name to the log.
-    pub(super) needs_name: bool,
+    needs_name: bool,
     /// Whether this node is leaving or stopping, and so might never learn what the log has billed.
-    pub(super) refuses_billable: bool,
+    refuses_billable: bool,
 }
 
 impl<'a> PathSelector<'a> {
-    pub(super) fn new(
+    fn new(
         log: &'a dyn Consensus,
         state: &'a State,
         pinned: &'a Pinned<'a>,
@@ -112,7 +237,7 @@ impl<'a> PathSelector<'a> {
     /// Returns the path for the request at `index`. If the path includes a decision, `readings`
     /// receives the decision's readings.
     #[inline(always)]
-    pub(super) fn select<F: FnMut() -> Now>(
+    fn select<F: FnMut() -> Now>(
         &mut self,
         requests: &Requests,
         index: usize,

@@ -10,7 +10,7 @@
 //! 1. **Collect** (`request.rs`). The frontend adds the requests to [`Requests`](crate::Requests).
 //! 2. **Resolve** (`request/resolve.rs`). The policy turns each request into charges on counters.
 //! 3. **Decide**. `decision_path.rs` selects this node's table, a quota share or the Raft log.
-//!    Requests for the log form one command batch (`command_builder.rs`), and a
+//!    Requests for the log form one command batch, and a
 //!    [`BatchDriver`](crate::BatchDriver) waits until this node has applied it. A
 //!    [`Decider`](crate::Decider) applies the other requests, and records all outcomes
 //!    (`counting.rs`).
@@ -44,13 +44,9 @@ pub(super) mod request_batch;
 
 pub(super) mod request;
 
-mod command_builder;
-
 mod denial_shortcut;
 
 mod decision_path;
-
-mod deadline;
 
 pub(super) mod decide;
 
@@ -81,8 +77,6 @@ mod parking_slots;
 pub(super) mod permit_waits;
 
 pub(super) mod permit_queue;
-
-mod permit_denials;
 
 pub(super) mod error;
 

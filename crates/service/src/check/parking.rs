@@ -22,26 +22,18 @@ use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_platform::clock::ticks::Stopwatch;
-use tollkeeper_platform::metrics::cells::Protocol;
-use tollkeeper_policy::{Handle, Policy};
+use tollkeeper_policy::Handle;
 
-use crate::observe::denial_log::AdviceTopic;
-use crate::{LoadedPolicy, Service, lock};
+use crate::Service;
 
 use super::billing::GapTime;
 use super::deferred_writes::DeferredWrites;
 use super::error::CheckError;
-use super::parking_slots::Waiter;
+use super::parking_slots::{ParkingFailure, ParkingGuard, Waiter};
 use super::permit_queue::PermitWaiter;
 use super::permit_waits::{PermitWaits, WaitBound};
-use super::request::{ItemOutcome, ItemView, WaitStage};
+use super::request::{ItemOutcome, WaitStage};
 use super::request_batch::RequestBatch;
-
-/// The maximum number of parking slots on a node. Envoy fails calls once 1,024 are open.
-const PARKED_MAX: u64 = 512;
-
-/// There is at most one parking slot for this many permitted HTTP connections.
-const CONNECTIONS_PER_PARKED: u64 = 4;
 
 /// How often a parked request checks whether the node is shutting down.
 const DRAIN_POLL_INTERVAL: Nanos = Nanos::from_millis(500);
@@ -53,39 +45,6 @@ const ATTEMPTS_MAX: u32 = 256;
 /// How long an attempt may still wait for the log once the wait for a permit has ended. A log without a
 /// leader takes seconds to give up, and the gateway might fail open meanwhile.
 const LOG_GRACE: Duration = Duration::from_millis(250);
-
-/// A parking slot, which is released when the response is sent or the caller disconnects.
-struct ParkingGuard {
-    service: Arc<Service>,
-    waiter: Waiter,
-}
-
-impl Drop for ParkingGuard {
-    fn drop(&mut self) {
-        lock(&self.service.check.parked).release(&self.waiter);
-    }
-}
-
-impl Service {
-    pub(super) fn try_acquire_parking_slot(&self, policy: &Policy, waiter: &Waiter) -> bool {
-        let slots_max =
-            PARKED_MAX.min(self.connections(Protocol::Http).max() / CONNECTIONS_PER_PARKED);
-        let mut slots = lock(&self.check.parked);
-        slots.set_policy(policy);
-        slots.try_acquire(waiter, slots_max)
-    }
-
-    /// Explains to operators that a check could not wait for a permit for lack of a slot.
-    pub(super) fn advise_on_full_parking(&self, item: ItemView<'_>, loaded: &LoadedPolicy) {
-        let charge = item.awaitable_charges(loaded).next();
-        if let Some(limit) =
-            charge.and_then(|(_, charge, _)| item.handle(loaded)?.limit(charge.limit))
-        {
-            let advice = || parking_advice(&limit.name, ParkingFailure::NoSlot);
-            self.denials().advise(AdviceTopic::Parking, self.now().time, advice);
-        }
-    }
-}
 
 impl RequestBatch {
     /// Decides the batch, after waiting for a permit if necessary. Then waits out the longest delay
@@ -217,8 +176,7 @@ impl RequestBatch {
             waiter.api = handle.api_number();
         }
 
-        let is_acquired = service.try_acquire_parking_slot(&self.loaded().policy, &waiter);
-        is_acquired.then(|| ParkingGuard { service: Arc::clone(service), waiter })
+        service.try_acquire_parking_slot(&self.loaded().policy, waiter)
     }
 
     fn set_max_delay(&mut self, max_delay: Nanos) {
@@ -288,8 +246,7 @@ impl RequestBatch {
                 Some(delay) if delay > max_wait => ParkingFailure::GatewayTimeout,
                 _ => continue,
             };
-            let advice = || parking_advice(&limit.name, parking_failure);
-            service.denials().advise(AdviceTopic::Parking, decision.now.time, advice);
+            service.advise_on_parking(limit, parking_failure);
         }
         slot
     }
@@ -365,25 +322,4 @@ async fn await_turn(
 enum DelayedBy {
     Node,
     Caller,
-}
-
-/// The reason that a request was denied instead of parked.
-#[derive(Clone, Copy)]
-enum ParkingFailure {
-    NoSlot,
-    GatewayTimeout,
-}
-
-/// Explains to operators why a limit with a `delay` denied a request. The text calls parking
-/// "holding", as the `--http-hold` flag does.
-fn parking_advice(limit: &str, parking_failure: ParkingFailure) -> String {
-    let reason = match parking_failure {
-        ParkingFailure::NoSlot => {
-            "the node already holds the maximum number of delayed responses for this key or its API"
-        }
-        ParkingFailure::GatewayTimeout => {
-            "the caller is not known to wait that long: raise --http-hold, or Envoy's timeout"
-        }
-    };
-    format!("limit `{limit}` denies requests that its `delay` would let wait, because {reason}")
 }

@@ -10,9 +10,20 @@
 //! of which its first key can take 192 and its second 96.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use tollkeeper_engine::key::Key;
-use tollkeeper_policy::{Handle, Policy};
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_policy::{Handle, Limit, Policy};
+
+use crate::observe::denial_log::AdviceTopic;
+use crate::{Service, lock};
+
+/// The maximum number of parking slots on a node. Envoy fails calls once 1,024 are open.
+const PARKED_MAX: u64 = 512;
+
+/// There is at most one parking slot for this many permitted HTTP connections.
+const CONNECTIONS_PER_PARKED: u64 = 4;
 
 /// The API and the keys that one slot is counted against.
 #[derive(Clone, Debug)]
@@ -20,6 +31,59 @@ pub(super) struct Waiter {
     pub(super) api: usize,
     /// The request's counters on limits that have a `delay`.
     pub(super) keys: BTreeSet<Key>,
+}
+
+/// A parking slot, which is released when the wait ends or the caller disconnects.
+pub(super) struct ParkingGuard {
+    service: Arc<Service>,
+    waiter: Waiter,
+}
+
+impl Drop for ParkingGuard {
+    fn drop(&mut self) {
+        lock(&self.service.check.parked).release(&self.waiter);
+    }
+}
+
+/// The reason that a request was denied instead of parked.
+#[derive(Clone, Copy)]
+pub(super) enum ParkingFailure {
+    NoSlot,
+    GatewayTimeout,
+}
+
+impl Service {
+    pub(super) fn try_acquire_parking_slot(
+        self: &Arc<Self>,
+        policy: &Policy,
+        waiter: Waiter,
+    ) -> Option<ParkingGuard> {
+        let slots_max =
+            PARKED_MAX.min(self.connections(Protocol::Http).max() / CONNECTIONS_PER_PARKED);
+        let mut slots = lock(&self.check.parked);
+        slots.set_policy(policy);
+        let is_acquired = slots.try_acquire(&waiter, slots_max);
+        is_acquired.then(|| ParkingGuard { service: Arc::clone(self), waiter })
+    }
+
+    /// Explains to operators why a limit with a `delay` denied a request. The text calls parking
+    /// "holding", as the `--http-hold` flag does.
+    pub(super) fn advise_on_parking(&self, limit: &Limit, failure: ParkingFailure) {
+        let reason = match failure {
+            ParkingFailure::NoSlot => {
+                "the node already holds the maximum number of delayed responses for this key or its API"
+            }
+            ParkingFailure::GatewayTimeout => {
+                "the caller is not known to wait that long: raise --http-hold, or Envoy's timeout"
+            }
+        };
+        let name = &limit.name;
+        self.denials().advise(AdviceTopic::Parking, self.now().time, || {
+            format!(
+                "limit `{name}` denies requests that its `delay` would let wait, because {reason}"
+            )
+        });
+    }
 }
 
 /// The number of slots in use, by API and by key. A count of 0 has no entry.
@@ -35,7 +99,7 @@ pub(super) struct ParkingSlots {
 
 impl ParkingSlots {
     /// Divides the slots among the APIs of `policy` from now on.
-    pub(super) fn set_policy(&mut self, policy: &Policy) {
+    fn set_policy(&mut self, policy: &Policy) {
         if self.version != policy.version() {
             let delaying = policy.handles().iter().filter(|handle| handle.limits().has_delays());
             let apis: BTreeSet<usize> = delaying.map(Handle::api_number).collect();
@@ -45,7 +109,7 @@ impl ParkingSlots {
     }
 
     /// Takes a slot, or returns `false` if the waiter's API or one of its keys has too many.
-    pub(super) fn try_acquire(&mut self, waiter: &Waiter, slots_max: u64) -> bool {
+    fn try_acquire(&mut self, waiter: &Waiter, slots_max: u64) -> bool {
         let headroom = self.api_headroom(waiter.api, slots_max);
         let has_capacity = |key| self.per_key.get(key).is_none_or(|used| *used < headroom);
         if headroom == 0 || !waiter.keys.iter().all(has_capacity) {
@@ -60,7 +124,7 @@ impl ParkingSlots {
     }
 
     /// Releases a slot that [`Self::try_acquire`] granted to `waiter`.
-    pub(super) fn release(&mut self, waiter: &Waiter) {
+    fn release(&mut self, waiter: &Waiter) {
         decrement(&mut self.per_api, &waiter.api);
         for key in &waiter.keys {
             decrement(&mut self.per_key, key);

@@ -58,6 +58,11 @@ enum ReadOrdering {
 pub struct MustWait(ReadOrdering);
 
 impl MustWait {
+    /// Returns whether the connection must read nothing more until this read has its responses.
+    pub fn is_blocking(&self) -> bool {
+        matches!(self.0, ReadOrdering::Blocking | ReadOrdering::Deferred)
+    }
+
     /// Returns whether the checks of `batch` that quota shares have decided get their responses now.
     pub fn has_early_responses(&self, batch: &Batch) -> bool {
         self.0 != ReadOrdering::Blocking && batch.is_in_log() && batch.has_share_decisions()
@@ -89,7 +94,7 @@ impl<R: AsRef<BatchDriver> + AsMut<BatchDriver>> PendingReads<R> {
 
     /// Returns whether the connection must read nothing more until the last read has its responses.
     pub fn is_blocked(&self) -> bool {
-        matches!(self.reads.back(), Some((_, ReadOrdering::Blocking | ReadOrdering::Deferred)))
+        self.reads.back().is_some_and(|(_, ordering)| MustWait(*ordering).is_blocking())
     }
 
     /// Returns whether any read is waiting for the decision of a check.

@@ -25,7 +25,7 @@ use tollkeeper_platform::metrics::wait_histogram::{WaitCounts, WaitOutcome};
 use crate::{LoadedPolicy, Service, lock};
 
 use super::deferred_writes::is_healthy;
-use super::parking_slots::Waiter;
+use super::parking_slots::{ParkingFailure, ParkingGuard, Waiter};
 use super::request::{ItemOutcome, ItemView, NextAttempt, Ticket, WaitStage};
 
 /// How soon the queue notices a permit that has expired, or was released at another node.
@@ -60,7 +60,7 @@ struct Entry {
     blocked_by: Vec<Key>,
     /// The policy and records that `charges` were resolved under.
     loaded: Weak<LoadedPolicy>,
-    slot: Waiter,
+    _slot: ParkingGuard,
     /// The time since the check arrived at any node. The other times are readings of this stopwatch.
     age: Stopwatch,
     ends_at: Duration,
@@ -116,7 +116,6 @@ impl<'a> PermitQueue<'a> {
 
     fn remove(self, queue: &mut Queue, ticket: Ticket, outcome: WaitOutcome) {
         let Some(entry) = queue.entries.remove(&ticket) else { return };
-        lock(&self.0.check.parked).release(&entry.slot);
         queue.waits.record(outcome, entry.age.elapsed());
         entry.signal.notify_one();
         self.wake();
@@ -418,12 +417,15 @@ fn insert(
         let stepped = service.state.wall_time_steps().since(Timestamp::from_nanos(ticket.0), now);
         age = age.saturating_add(Duration::from_nanos(stepped.get()));
     }
-    let api = item.handle(loaded)?.api_number();
-    let slot = Waiter { api, keys: charges.iter().map(|charge| charge.key).collect() };
-    if !service.try_acquire_parking_slot(&loaded.policy, &slot) {
-        service.advise_on_full_parking(item, loaded);
+    let handle = item.handle(loaded)?;
+    let waiter = Waiter {
+        api: handle.api_number(),
+        keys: charges.iter().map(|charge| charge.key).collect(),
+    };
+    let Some(slot) = service.try_acquire_parking_slot(&loaded.policy, waiter) else {
+        service.advise_on_parking(handle.limit(charges.first()?.limit)?, ParkingFailure::NoSlot);
         return None;
-    }
+    };
 
     while queue.entries.contains_key(&ticket) {
         ticket = Ticket(ticket.0.wrapping_add(1));
@@ -433,7 +435,7 @@ fn insert(
         charges: Vec::new(),
         blocked_by: Vec::new(),
         loaded: Weak::new(),
-        slot,
+        _slot: slot,
         age: Stopwatch::starting_at(age),
         ends_at: age,
         retry_at: age,

@@ -28,8 +28,6 @@ mod fingerprint;
 
 mod api_restrictions;
 
-mod wait_stage;
-
 mod waiting;
 
 use core::ops::{Deref, Range};
@@ -59,13 +57,12 @@ pub(super) use change::describe_change;
 pub(super) use fingerprint::fingerprint;
 pub use inputs::PackedValues;
 pub use item::{Attempt, Intent, Item};
-pub(super) use item::{ItemStage, Operation};
+pub(super) use item::{DeadlineClock, ItemStage, NextAttempt, Operation, WaitStage};
 pub(super) use no_capacity::RefusedItem;
 pub use outcome::{ItemOutcome, LogPosition, PartOutcome};
 pub use resolve::ServiceView;
 pub use tollkeeper_policy::RequestRate;
 pub(super) use tollkeeper_policy::WithRequest;
-pub(super) use wait_stage::{NextAttempt, WaitStage};
 pub use waiting::Ticket;
 
 /// Buffers that have grown beyond this size are not reused.

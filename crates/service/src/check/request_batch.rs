@@ -18,6 +18,7 @@ use tollkeeper_policy::{Handle, Principals, RenderedReply};
 use crate::observe::tail::Caller;
 use crate::{DISCONNECTED_EARLY, RawIdempotencyKey, Service, TokenValidity, UnservedCause};
 
+use super::batch::Batch;
 use super::batch_driver::BatchDriver;
 use super::decide::Decider;
 use super::denial_shortcut::{EarlierReads, RecentDenials};
@@ -108,7 +109,7 @@ impl SharedDecider {
 }
 
 /// The requests of one read, all under the same policy. Their handles must come from
-/// [`Batch::loaded`](crate::Batch::loaded).
+/// [`Batch::loaded`].
 pub struct RequestBatch {
     decider: Arc<SharedDecider>,
     caller: Caller,
@@ -117,17 +118,17 @@ pub struct RequestBatch {
 }
 
 impl Deref for RequestBatch {
-    type Target = BatchDriver;
+    type Target = Batch;
 
     #[inline]
-    fn deref(&self) -> &BatchDriver {
+    fn deref(&self) -> &Batch {
         self.driver.as_deref().expect("the batch is not being dropped")
     }
 }
 
 impl DerefMut for RequestBatch {
     #[inline]
-    fn deref_mut(&mut self) -> &mut BatchDriver {
+    fn deref_mut(&mut self) -> &mut Batch {
         self.driver.get_or_insert_default()
     }
 }

@@ -1,13 +1,25 @@
-//! The queue that carries requests from the parsing pass to the replying pass.
+//! Carries reads from the parsing pass to the replying pass. A read that waits for the Raft log in between
+//! is in the session's [`Backlog`].
 
 use std::sync::Arc;
+use std::task::Context;
 
 use tollkeeper_engine::time::Timestamp;
 use tollkeeper_protocol::Op;
+use tollkeeper_protocol::limits::IN_FLIGHT_MAX;
 use tollkeeper_protocol::request::Form;
-use tollkeeper_service::{BatchDriver, LoadedPolicy};
+use tollkeeper_service::{BatchDriver, Decider, LoadedPolicy, MustWait, PendingReads};
+
+use crate::buffer_memory::WAITING_BYTES_PER_BYTE;
 
 use super::error::RequestError;
+
+/// The estimated memory of a read's buffers, however few requests it has. A connection's allowance
+/// covers those of its first read.
+const READ_BYTES: usize = 4 << 10;
+
+/// A connection stops reading once this many bytes of requests are waiting.
+const WIRE_BYTES_MAX: usize = 64 << 10;
 
 /// The requests of one read, and the replies to write for them in order.
 #[derive(Default)]
@@ -113,5 +125,93 @@ impl ReplyQueue {
     #[inline]
     pub(super) fn long_replies(&self) -> usize {
         self.requests.len() + self.errors.len()
+    }
+}
+
+/// How far a session got through its input.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ParseProgress {
+    /// In bytes. The caller must pass the remaining bytes again.
+    pub(crate) consumed: usize,
+    pub(crate) frames: usize,
+    /// How many of the frames get a reply.
+    pub(crate) replies: usize,
+    /// Whether to close the connection after sending the replies.
+    pub(crate) should_close: bool,
+    /// Whether parsing stopped early. The caller must call again without waiting for more input.
+    pub(crate) has_more: bool,
+    /// Whether the replies wait for the log.
+    pub(crate) is_pending: bool,
+    /// Whether the connection must read nothing more until then.
+    pub(crate) is_blocking: bool,
+}
+
+/// The requests of one socket read, waiting for the Raft log or for earlier reads.
+pub(crate) struct PendingRead {
+    pub(super) queue: ReplyQueue,
+    pub(crate) progress: ParseProgress,
+    pub(crate) read_at: Timestamp,
+    /// A reading of `SystemClock::raw`. Cluster time would hide the wait, because it moves back to
+    /// the log entry's timestamp.
+    pub(crate) started_at: u64,
+}
+
+impl AsRef<BatchDriver> for PendingRead {
+    fn as_ref(&self) -> &BatchDriver {
+        &self.queue.requests
+    }
+}
+
+impl AsMut<BatchDriver> for PendingRead {
+    fn as_mut(&mut self) -> &mut BatchDriver {
+        &mut self.queue.requests
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Backlog {
+    /// At most `IN_FLIGHT_MAX`, because each read counts as at least one frame.
+    pub(crate) reads: PendingReads<PendingRead>,
+    frames: usize,
+    /// The size of the reads on the wire.
+    wire_bytes: usize,
+    /// How many checks ask for a tied permit.
+    pub(super) tied_count: usize,
+}
+
+impl Backlog {
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.reads.is_empty()
+    }
+
+    /// Returns whether the connection may read more requests while these reads are waiting.
+    pub(crate) fn accepts_more(&self) -> bool {
+        !self.reads.is_blocked() && self.frames < IN_FLIGHT_MAX && self.wire_bytes < WIRE_BYTES_MAX
+    }
+
+    /// Returns the estimated memory of the waiting requests.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.wire_bytes * WAITING_BYTES_PER_BYTE + self.reads.len().saturating_sub(1) * READ_BYTES
+    }
+
+    pub(super) fn push(&mut self, read: PendingRead, must_wait: MustWait) {
+        self.frames += read.progress.frames.max(1);
+        self.wire_bytes += read.progress.consumed;
+        self.tied_count += read.queue.tied_count;
+        self.reads.push(read, must_wait);
+    }
+
+    /// Removes and returns the oldest read whose replies can be written.
+    pub(super) fn poll_decided(
+        &mut self,
+        decider: &mut Decider,
+        context: &mut Context<'_>,
+    ) -> Option<PendingRead> {
+        let read = self.reads.poll_decided(decider, context)?;
+        self.frames -= read.progress.frames.max(1);
+        self.wire_bytes -= read.progress.consumed;
+        self.tied_count -= read.queue.tied_count;
+        Some(read)
     }
 }

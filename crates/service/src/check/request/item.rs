@@ -7,12 +7,11 @@ use tollkeeper_engine::charge::Amend;
 use tollkeeper_engine::delay::MaxDelay;
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::session::RequestId;
-use tollkeeper_engine::time::{Nanos, Timestamp};
+use tollkeeper_engine::table::DecisionClock;
+use tollkeeper_engine::time::{Nanos, Now, Timestamp};
 use tollkeeper_policy::Resolved;
 
 use crate::CheckError;
-
-use super::wait_stage::{NextAttempt, WaitStage};
 
 /// How often an item is retried unchanged after the table was full, if all its counters appear to
 /// exist. Another request may have just created them.
@@ -21,6 +20,9 @@ const CAPACITY_RETRIES_MAX: u8 = 2;
 /// How often an item may wait for share holders to flush before it fails as overloaded. It
 /// typically waits at most once per counter.
 const SHARE_WAITS_MAX: u8 = 100;
+
+/// How many consecutive items test their deadlines against one reading of the clock.
+const DEADLINE_RUN_MAX: u8 = 16;
 
 /// Whether a check charges its cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +58,27 @@ pub enum Attempt {
     /// The client will retry, so it prefers an error to a fallback response.
     NotLast,
     Last,
+}
+
+/// Which attempt of a check that may wait an item is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::check) enum WaitStage {
+    /// The check has just arrived, and may still fall back like any other.
+    First,
+    /// The check is waiting, and must not overtake other waiters.
+    Queued,
+    /// The check is waiting, and the queue has set permits aside for it.
+    Turn,
+    /// The wait is over, so this attempt decides.
+    Last,
+}
+
+/// When a check with a provisional denial is decided again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::check) enum NextAttempt {
+    WhenPermitIsFree,
+    /// The check cannot wait, but its costs with `charge = "always"` have yet to be charged.
+    Now,
 }
 
 #[derive(Clone, Debug)]
@@ -590,5 +613,31 @@ impl Item {
     #[inline]
     pub fn fallback_cause(&self) -> Option<CheckError> {
         self.fallback_cause.filter(|_| matches!(self.stage, ItemStage::Counted(_)))
+    }
+}
+
+/// Tests the deadlines of items just before they are charged. The process may have been paused since a
+/// request arrived, so each short run of items reads the clock again.
+#[derive(Default)]
+pub(in crate::check) struct DeadlineClock {
+    /// How many more deadlines may be tested before the clock is read.
+    run_left: u8,
+}
+
+impl DeadlineClock {
+    #[inline(always)]
+    pub(in crate::check) fn has_expired<F: FnMut() -> Now>(
+        &mut self,
+        item: &Item,
+        clock: &mut DecisionClock<F>,
+    ) -> bool {
+        let Some(deadline) = item.deadline else { return false };
+        if self.run_left == 0 {
+            core::hint::cold_path();
+            self.run_left = DEADLINE_RUN_MAX;
+            clock.refresh();
+        }
+        self.run_left -= 1;
+        clock.now().time >= deadline
     }
 }

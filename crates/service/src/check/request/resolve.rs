@@ -20,8 +20,7 @@ use tollkeeper_policy::{
 use crate::{CheckError, LoadedPolicy};
 
 use super::inputs::Inputs;
-use super::wait_stage::WaitStage;
-use super::{Item, ItemStage, ItemView, Operation, Requests};
+use super::{Item, ItemStage, ItemView, Operation, Requests, WaitStage};
 
 /// The policy and the pinned table that a batch of requests is resolved and decided against. A
 /// concurrent policy change does not affect the batch.

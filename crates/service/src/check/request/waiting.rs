@@ -22,8 +22,7 @@ use tollkeeper_policy::Handle;
 
 use crate::{CheckError, LoadedPolicy};
 
-use super::wait_stage::{NextAttempt, WaitStage};
-use super::{Item, ItemStage, ItemView, Requests};
+use super::{Item, ItemStage, ItemView, NextAttempt, Requests, WaitStage};
 
 /// The cluster time at which a check arrived, in nanoseconds, made unique. It orders the waiters, and
 /// tells any node how long the check has waited.
