@@ -5,7 +5,7 @@
 //! session did not consume or the socket did not accept. Unsent replies stop further reads, which
 //! gives backpressure.
 //!
-//! In a cluster, a read may wait for the Raft log in the session's [`Backlog`](super::session::Backlog),
+//! In a cluster, a read may wait for the Raft log in the session's backlog,
 //! which decides whether later reads wait too.
 //!
 //! On a standalone node, replies wait only if a frame set a counter, until the new value is on
@@ -24,12 +24,12 @@ use tokio::time::{Sleep, sleep};
 use tollkeeper_engine::time::{Nanos, Timestamp};
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::tls::Stream;
-use tollkeeper_protocol::limits::WRITE_BUFFER_BYTES_MAX;
+use tollkeeper_protocol::limits::{IN_FLIGHT_MAX, WRITE_BUFFER_BYTES_MAX};
 use tollkeeper_protocol::status::Code;
 use tollkeeper_service::{PendingSave, UnservedCause};
 
 use crate::Client;
-use crate::buffer_memory::{BufferMemoryGuard, NO_MEMORY};
+use crate::buffer_memory::{BufferMemoryGuard, NO_MEMORY, WAITING_BYTES_PER_BYTE};
 use crate::disconnect::report_if_disconnected;
 use crate::listener::Placement;
 
@@ -40,6 +40,13 @@ use super::worker_state::WorkerState;
 
 /// A larger `unread` buffer is freed instead of reused, to keep idle connections small.
 const UNREAD_RETAINED_BYTES_MAX: usize = 4096;
+
+/// The estimated memory of a read's buffers, however few requests it has. A connection's allowance
+/// covers those of its first read.
+const READ_BYTES: usize = 4 << 10;
+
+/// A connection stops reading once this many bytes of requests are waiting.
+const WIRE_BYTES_MAX: usize = 64 << 10;
 
 /// After waiting this long for the log, a read is searched for checks that missed their deadlines.
 const LONG_WAIT: Nanos = Nanos::from_millis(5);
@@ -132,7 +139,7 @@ impl Connection {
 
     /// Returns whether the client may have disconnected before receiving a decision.
     fn may_have_lost_decision(&self) -> bool {
-        self.session.backlog().reads.awaits_decision()
+        self.session.backlog().awaits_decision()
             || self.has_just_replied && self.state.borrow().workspace.queue.has_checks()
     }
 
@@ -178,7 +185,10 @@ impl Connection {
     fn account_memory(&mut self) -> io::Result<()> {
         let has_complete_frames = self.has_unread_frames || !self.session.backlog().is_empty();
         let complete_frame_bytes = if has_complete_frames { self.unread.capacity() } else { 0 };
-        self.request_memory.resize(complete_frame_bytes + self.session.backlog().memory_bytes());
+        let reads = self.session.backlog().iter();
+        let read_bytes: usize =
+            reads.map(|read| read.progress.consumed * WAITING_BYTES_PER_BYTE + READ_BYTES).sum();
+        self.request_memory.resize(complete_frame_bytes + read_bytes.saturating_sub(READ_BYTES));
 
         let partial_frame_bytes = if has_complete_frames { 0 } else { self.unread.len() };
         if self.buffer_memory.try_resize_if_long(partial_frame_bytes + self.unsent.capacity()) {
@@ -400,8 +410,12 @@ impl Connection {
         self.send(&state.out)
     }
 
+    /// Returns whether to read more requests while earlier reads are pending.
     fn can_read_more(&self) -> bool {
-        self.session.backlog().accepts_more()
+        let reads = || self.session.backlog().iter().map(|read| read.progress);
+        !self.session.backlog().is_blocked()
+            && reads().map(|read| read.frames.max(1)).sum::<usize>() < IN_FLIGHT_MAX
+            && reads().map(|read| read.consumed).sum::<usize>() < WIRE_BYTES_MAX
             && !self.session.reporter().is_memory_low()
             // A connection can only migrate without pending reads.
             && !self.should_migrate()

@@ -8,7 +8,7 @@
 //! so that their requests can be resolved and prefetched together. The second decides the requests and
 //! encodes the replies, in the order of the frames.
 //!
-//! In a cluster, only the Raft log changes counters. A read that may change one waits in the [`Backlog`]
+//! In a cluster, only the Raft log changes counters. A read that may change one waits in the *backlog*
 //! between the passes, until [`Session::poll_decided`] returns it.
 
 mod queue;
@@ -47,7 +47,8 @@ use tollkeeper_protocol::response::ErrorAnswer;
 use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::{Envelope, next_frame};
 use tollkeeper_service::{
-    Decider, LoadedPolicy, PendingSave, Reordering, Service, ServiceView, UnservedCause,
+    Decider, LoadedPolicy, PendingReads, PendingSave, Reordering, Service, ServiceView,
+    UnservedCause,
 };
 
 use crate::Client;
@@ -58,7 +59,7 @@ use error::encode_error;
 use queue::ReplyQueue;
 use waits::Waits;
 
-pub(super) use queue::{Backlog, ParseProgress, PendingRead};
+pub(super) use queue::{ParseProgress, PendingRead};
 
 /// How many requests a standalone node queues before it decides them and checks the size of the
 /// output. Replies may be long, so one read could otherwise far exceed `WRITE_BUFFER_BYTES_MAX`.
@@ -87,7 +88,7 @@ pub(super) struct Session {
     wants_subjects: bool,
     /// Whether HELLO had the flag `MAY_REORDER`.
     may_reorder: bool,
-    backlog: Backlog,
+    backlog: PendingReads<PendingRead>,
     /// `None` unless HELLO had the flag `PERMIT_WAITS`.
     permit_waits: Option<Box<Waits>>,
 }
@@ -172,7 +173,7 @@ impl Session {
             retry_timeout: None,
             wants_subjects: false,
             may_reorder: false,
-            backlog: Backlog::default(),
+            backlog: PendingReads::default(),
             permit_waits: None,
         }
     }
@@ -191,7 +192,7 @@ impl Session {
     }
 
     #[inline]
-    pub(super) fn backlog(&self) -> &Backlog {
+    pub(super) fn backlog(&self) -> &PendingReads<PendingRead> {
         &self.backlog
     }
 
@@ -235,9 +236,13 @@ impl Session {
         let must_wait = loop {
             queue.begin(Arc::clone(&loaded));
             self.parse(queue, &mut context, input, &mut progress, long_max);
-            let (reordering, reads) = (self.reordering(queue), &self.backlog.reads);
-            let must_wait =
-                reads.submit(&mut queue.requests, reordering, context.decider, context.clock);
+            let reordering = self.reordering(queue);
+            let must_wait = self.backlog.submit(
+                &mut queue.requests,
+                reordering,
+                context.decider,
+                context.clock,
+            );
             if must_wait.is_some() {
                 break must_wait;
             }

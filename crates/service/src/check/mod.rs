@@ -38,8 +38,6 @@ pub(super) mod batch;
 
 pub(super) mod batch_driver;
 
-pub(super) mod pending_reads;
-
 pub(super) mod request_batch;
 
 pub(super) mod request;

@@ -4,26 +4,38 @@
 //! queue, and yields a ticket. Once the check is ready, its next attempt resumes the wait with that
 //! ticket. A binary client sends each attempt itself, and `parking.rs` does so for other callers.
 //!
+//! An *attempt* takes the ordinary path, and differs from another check in three ways:
+//!
+//! - Its costs with `charge = "always"` are charged only if it is allowed. The last attempt submits
+//!   them as written, and so does a check that arrives during an outage.
+//! - Only the first attempt has the retroactive costs. Later attempts still need a free unit on those
+//!   limits, so that a queue cannot drain into an exhausted quota.
+//! - Its denial may be *provisional*. Such a denial is not counted, and the frontend must not send it
+//!   as the result. The frontend passes each finished attempt to [`PermitWaits`].
+//!
 //! The table may have room that an attempt must not take, because the room is for an older waiter or
 //! because no exact decision is possible. The attempt then gets the denial of a full counter, without
 //! being applied.
 
+use core::ops::Range;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tollkeeper_engine::batch::{Outcome, SubmitError};
-use tollkeeper_engine::charge::Charge;
+use tollkeeper_engine::charge::{Charge, ChargeOn, Effect};
 use tollkeeper_engine::decision::{Decision, Reading, Refusal, Verdict, binding_index};
 use tollkeeper_engine::key::Key;
+use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::{Nanos, Timestamp};
+use tollkeeper_policy::Handle;
 
 use crate::{CheckError, LoadedPolicy, Service};
 
 use super::deferred_writes::is_healthy;
 use super::permit_queue::PermitWaiter;
-use super::request::{ItemStage, ItemView, Requests, Ticket, WaitStage};
+use super::request::{ItemStage, ItemView, NextAttempt, Requests, Ticket, WaitStage};
 
 /// The longest timeout of a client that counts. A silent client can hold up a permit for this long.
 const TIMEOUT_MAX: Duration = Duration::from_secs(10);
@@ -222,4 +234,118 @@ fn denial(service: &Service, charges: &[Charge], full: &[Key]) -> Option<(Decisi
     }
     let binding = binding_index(Verdict::Deny, &readings);
     Some((Decision::plain(Verdict::Deny, binding, now), readings))
+}
+
+impl Requests {
+    /// Marks the denials at `indexes` that do not end their checks.
+    #[cold]
+    pub(super) fn mark_provisional_denials(
+        &mut self,
+        indexes: Range<usize>,
+        loaded: &LoadedPolicy,
+    ) {
+        for index in indexes {
+            if let Some(next) = self.item(index).find_next_attempt(loaded) {
+                self.item_mut(index).mark_provisional(next);
+            }
+        }
+    }
+
+    /// Restores the costs with `charge = "always"` of an attempt that may fall back. If there are any, the
+    /// check does not wait, because its denial charges them.
+    pub(super) fn restore_always_charges(&mut self, index: usize, loaded: &LoadedPolicy) {
+        let item = self.item(index);
+        let Some(handle) = item.wait_stage().and(item.handle(loaded)) else { return };
+        let is_deferred =
+            |charge: &Charge| charge.on == ChargeOn::Allow && counts_denials(handle, charge);
+        if item.charges().iter().any(is_deferred) {
+            self.item_mut(index).clear_wait_stage();
+            let deferred = self.charges_mut(index).iter_mut().filter(|charge| is_deferred(charge));
+            deferred.for_each(|charge| charge.on = ChargeOn::Always);
+        }
+    }
+}
+
+impl<'a> ItemView<'a> {
+    /// Returns whether the check has had a provisional denial.
+    pub fn has_waited(self) -> bool {
+        self.wait_stage().is_some_and(|stage| stage != WaitStage::First)
+    }
+
+    /// Returns whether another attempt follows this one, which must therefore not be counted.
+    pub(super) fn is_provisional(self) -> bool {
+        self.next_attempt().is_some()
+            || self.has_waited()
+                && matches!(self.stage(), ItemStage::Failed(CheckError::StaleHandle(_)))
+    }
+
+    /// Returns whether the check would be charged twice if this attempt's outcome stayed unknown. The
+    /// check goes on waiting in that case, and has no id to make its next attempt a replay.
+    pub(super) fn needs_late_outcome(self) -> bool {
+        self.has_waited() && self.id().is_none() && matches!(self.stage(), ItemStage::Submitted(_))
+    }
+
+    /// Returns the charges that the check may wait for, each with its position and its limit's `delay`.
+    pub(super) fn awaitable_charges(
+        self,
+        loaded: &'a LoadedPolicy,
+    ) -> impl Iterator<Item = (usize, &'a Charge, Nanos)> {
+        let handle = self.handle(loaded);
+        self.charges().iter().enumerate().filter_map(move |(position, charge)| {
+            Some((position, charge, handle?.permit_wait(charge)?))
+        })
+    }
+
+    /// Returns whether the check is waiting, and so must not fall back. Local fallback counts no
+    /// permits, and would admit the whole queue.
+    pub(super) fn is_waiting(self, loaded: &'a LoadedPolicy) -> bool {
+        self.has_waited() && !self.awaited_keys(loaded).is_empty()
+    }
+
+    /// Returns the counters that a waiting check needs permits of. If a policy change has removed the
+    /// `delay`, these are the counters of all its concurrency limits.
+    pub(super) fn awaited_keys(self, loaded: &'a LoadedPolicy) -> Vec<Key> {
+        let keys: Vec<Key> =
+            self.awaitable_charges(loaded).map(|(_, charge, _)| charge.key).collect();
+        if !keys.is_empty() {
+            return keys;
+        }
+        let needs_permit = |charge: &&Charge| {
+            matches!(charge.quota, Quota::Concurrent(_))
+                && charge.effect == Effect::Enforce
+                && charge.cost > 0
+        };
+        self.charges().iter().filter(needs_permit).map(|charge| charge.key).collect()
+    }
+
+    /// Returns whether limits with `delay` deny the check, and no others do.
+    pub(super) fn lacks_only_permits(self, handle: &Handle, readings: &[Reading]) -> bool {
+        let is_denying = |reading: &Reading| !reading.fits && reading.effect == Effect::Enforce;
+        let charges = self.charges().iter().zip(readings);
+        let mut denied = charges.filter(|(_, reading)| is_denying(reading)).peekable();
+        denied.peek().is_some() && denied.all(|(charge, _)| handle.permit_wait(charge).is_some())
+    }
+
+    fn find_next_attempt(self, loaded: &'a LoadedPolicy) -> Option<NextAttempt> {
+        let stage = self.wait_stage().filter(|stage| *stage != WaitStage::Last)?;
+        let handle = self.handle(loaded)?;
+        let Outcome::Decided(decision) = self.engine_outcome(self.counted_outcome()?) else {
+            return None;
+        };
+        self.awaitable_charges(loaded).next().filter(|_| decision.verdict == Verdict::Deny)?;
+
+        if stage == WaitStage::First && self.has_fallen_back() {
+            return None;
+        }
+        if self.lacks_only_permits(handle, self.readings()) {
+            return Some(NextAttempt::WhenPermitIsFree);
+        }
+        let has_unpaid = self.charges().iter().any(|charge| counts_denials(handle, charge));
+        has_unpaid.then_some(NextAttempt::Now)
+    }
+}
+
+/// Returns whether the policy gives the limit of `charge` the setting `charge = "always"`.
+fn counts_denials(handle: &Handle, charge: &Charge) -> bool {
+    handle.limit(charge.limit).is_some_and(|limit| limit.charging.is_always())
 }

@@ -28,8 +28,6 @@ mod fingerprint;
 
 mod api_restrictions;
 
-mod waiting;
-
 use core::ops::{Deref, Range};
 use std::sync::Arc;
 
@@ -56,14 +54,13 @@ pub(super) use api_restrictions::Owner;
 pub(super) use change::describe_change;
 pub(super) use fingerprint::fingerprint;
 pub use inputs::PackedValues;
-pub use item::{Attempt, Intent, Item};
+pub use item::{Attempt, Intent, Item, Ticket};
 pub(super) use item::{DeadlineClock, ItemStage, NextAttempt, Operation, WaitStage};
 pub(super) use no_capacity::RefusedItem;
 pub use outcome::{ItemOutcome, LogPosition, PartOutcome};
 pub use resolve::ServiceView;
 pub use tollkeeper_policy::RequestRate;
 pub(super) use tollkeeper_policy::WithRequest;
-pub use waiting::Ticket;
 
 /// Buffers that have grown beyond this size are not reused.
 const REUSED_BYTES_MAX: usize = 256 * 1024;
@@ -286,6 +283,47 @@ impl Requests {
                     | Operation::CheckInline(Intent::Peek)
             )
         })
+    }
+
+    /// Makes the check at `index` an attempt of the check with `ticket`. Call this before the check is
+    /// resolved.
+    pub(super) fn set_wait_stage(&mut self, index: usize, stage: WaitStage, ticket: Ticket) {
+        self.items[index].set_wait_stage(stage);
+        self.tickets.retain(|(other, _)| *other < index);
+        self.tickets.push((index, ticket));
+    }
+
+    /// Returns whether any item is an attempt of a check that may wait.
+    #[inline]
+    pub fn has_attempts(&self) -> bool {
+        !self.tickets.is_empty()
+    }
+
+    /// Prepares the items from `first` on for another attempt. The earlier items stay finished.
+    pub(super) fn restart(&mut self, first: usize) {
+        if let [item] = &self.items[first..]
+            && let Some(resolved) = item.resolved()
+        {
+            self.charges.truncate(item.charges.start);
+            self.limits.truncate(resolved.limits().start);
+        }
+        // Other items came with their charges, or have none.
+        self.items[first..]
+            .iter_mut()
+            .filter(|item| !item.parts().is_empty())
+            .for_each(Item::restart);
+        (self.restarted_from, self.resolved_len) = (first, first);
+        self.calendar_time = None;
+        self.fallback_charges.clear();
+        if first == 0 {
+            self.outcomes.clear();
+            self.applied.clear();
+        }
+    }
+
+    /// Returns the charges of the item at `index`.
+    pub(super) fn charges_mut(&mut self, index: usize) -> &mut [Charge] {
+        &mut self.charges[self.items[index].charges.clone()]
     }
 
     /// Removes the item at `index`, which must be the last one.

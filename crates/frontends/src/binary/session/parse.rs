@@ -445,7 +445,8 @@ impl Session {
             return Ok(());
         }
 
-        let queued = queue.tied_count + self.backlog.tied_count;
+        let pending: usize = self.backlog.iter().map(|read| read.queue.tied_count).sum();
+        let queued = queue.tied_count + pending;
         if self.tied_permits.len() + queued >= TIED_PERMITS_MAX {
             let now = context.clock.now();
             self.tied_permits.retain(|tied| context.view.pinned.has_permit(tied.permit, now));

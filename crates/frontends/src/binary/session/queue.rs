@@ -1,25 +1,13 @@
-//! Carries reads from the parsing pass to the replying pass. A read that waits for the Raft log in between
-//! is in the session's [`Backlog`].
+//! Carries reads from the parsing pass to the replying pass.
 
 use std::sync::Arc;
-use std::task::Context;
 
 use tollkeeper_engine::time::Timestamp;
 use tollkeeper_protocol::Op;
-use tollkeeper_protocol::limits::IN_FLIGHT_MAX;
 use tollkeeper_protocol::request::Form;
-use tollkeeper_service::{BatchDriver, Decider, LoadedPolicy, MustWait, PendingReads};
-
-use crate::buffer_memory::WAITING_BYTES_PER_BYTE;
+use tollkeeper_service::{BatchDriver, LoadedPolicy};
 
 use super::error::RequestError;
-
-/// The estimated memory of a read's buffers, however few requests it has. A connection's allowance
-/// covers those of its first read.
-const READ_BYTES: usize = 4 << 10;
-
-/// A connection stops reading once this many bytes of requests are waiting.
-const WIRE_BYTES_MAX: usize = 64 << 10;
 
 /// The requests of one read, and the replies to write for them in order.
 #[derive(Default)]
@@ -165,53 +153,5 @@ impl AsRef<BatchDriver> for PendingRead {
 impl AsMut<BatchDriver> for PendingRead {
     fn as_mut(&mut self) -> &mut BatchDriver {
         &mut self.queue.requests
-    }
-}
-
-#[derive(Default)]
-pub(crate) struct Backlog {
-    /// At most `IN_FLIGHT_MAX`, because each read counts as at least one frame.
-    pub(crate) reads: PendingReads<PendingRead>,
-    frames: usize,
-    /// The size of the reads on the wire.
-    wire_bytes: usize,
-    /// How many checks ask for a tied permit.
-    pub(super) tied_count: usize,
-}
-
-impl Backlog {
-    #[inline]
-    pub(crate) fn is_empty(&self) -> bool {
-        self.reads.is_empty()
-    }
-
-    /// Returns whether the connection may read more requests while these reads are waiting.
-    pub(crate) fn accepts_more(&self) -> bool {
-        !self.reads.is_blocked() && self.frames < IN_FLIGHT_MAX && self.wire_bytes < WIRE_BYTES_MAX
-    }
-
-    /// Returns the estimated memory of the waiting requests.
-    pub(crate) fn memory_bytes(&self) -> usize {
-        self.wire_bytes * WAITING_BYTES_PER_BYTE + self.reads.len().saturating_sub(1) * READ_BYTES
-    }
-
-    pub(super) fn push(&mut self, read: PendingRead, must_wait: MustWait) {
-        self.frames += read.progress.frames.max(1);
-        self.wire_bytes += read.progress.consumed;
-        self.tied_count += read.queue.tied_count;
-        self.reads.push(read, must_wait);
-    }
-
-    /// Removes and returns the oldest read whose replies can be written.
-    pub(super) fn poll_decided(
-        &mut self,
-        decider: &mut Decider,
-        context: &mut Context<'_>,
-    ) -> Option<PendingRead> {
-        let read = self.reads.poll_decided(decider, context)?;
-        self.frames -= read.progress.frames.max(1);
-        self.wire_bytes -= read.progress.consumed;
-        self.tied_count -= read.queue.tied_count;
-        Some(read)
     }
 }

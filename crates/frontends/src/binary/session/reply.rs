@@ -38,7 +38,7 @@ impl Session {
     ) {
         let SessionContext { decider, view, clock, .. } = context;
         queue.requests.finish(decider, view.pinned, clock, || caller(&self.client));
-        self.backlog.reads.record_finished(&queue.requests, decider);
+        self.backlog.record_finished(&queue.requests, decider);
         self.write_queue(queue, context, out);
         queue.requests.end();
     }

@@ -60,6 +60,21 @@ pub enum Attempt {
     Last,
 }
 
+/// The cluster time at which a check arrived, in nanoseconds, made unique. It orders the waiters, and
+/// tells any node how long the check has waited.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ticket(pub u64);
+
+impl Ticket {
+    /// The ticket of a check that could not join the queue. Its next attempt is the last.
+    pub const REFUSED: Self = Self(0);
+
+    /// Returns how long the check has waited at `now`.
+    pub(in crate::check) fn age(self, now: Timestamp) -> Option<Nanos> {
+        (self != Self::REFUSED).then(|| now.since(Timestamp::from_nanos(self.0)))
+    }
+}
+
 /// Which attempt of a check that may wait an item is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::check) enum WaitStage {
@@ -217,7 +232,7 @@ impl Item {
         (self.wait_stage, self.deadline) = (Some(WaitStage::Last), Some(Timestamp::default()));
     }
 
-    pub(super) fn clear_wait_stage(&mut self) {
+    pub(in crate::check) fn clear_wait_stage(&mut self) {
         self.wait_stage = None;
     }
 
@@ -358,7 +373,7 @@ impl Item {
     }
 
     /// Records that the item's denial does not end its check.
-    pub(super) fn mark_provisional(&mut self, next: NextAttempt) {
+    pub(in crate::check) fn mark_provisional(&mut self, next: NextAttempt) {
         self.next_attempt = Some(next);
     }
 

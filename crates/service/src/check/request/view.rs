@@ -12,7 +12,7 @@ use tollkeeper_policy::{
 use crate::LoadedPolicy;
 
 use super::inputs::StoredPart;
-use super::{ItemView, Operation};
+use super::{ItemView, Operation, Ticket};
 
 impl<'a> ItemView<'a> {
     #[inline]
@@ -23,6 +23,13 @@ impl<'a> ItemView<'a> {
     #[inline(always)]
     pub(crate) fn charges(self) -> &'a [Charge] {
         &self.requests.charges[self.item.charges.clone()]
+    }
+
+    /// Returns the ticket of a check that may wait.
+    pub fn ticket(self) -> Option<Ticket> {
+        let tickets = &self.requests.tickets;
+        let position = tickets.binary_search_by_key(&self.index, |(index, _)| *index).ok()?;
+        Some(tickets[position].1)
     }
 
     /// Returns where the item's charges end among those of all items.
