@@ -184,11 +184,7 @@ impl Connection {
     /// partial frame or unsent replies exceed the budget.
     fn account_memory(&mut self) -> io::Result<()> {
         let has_complete_frames = self.has_unread_frames || !self.session.backlog().is_empty();
-        let complete_frame_bytes = if has_complete_frames { self.unread.capacity() } else { 0 };
-        let reads = self.session.backlog().iter();
-        let read_bytes: usize =
-            reads.map(|read| read.progress.consumed * WAITING_BYTES_PER_BYTE + READ_BYTES).sum();
-        self.request_memory.resize(complete_frame_bytes + read_bytes.saturating_sub(READ_BYTES));
+        self.request_memory.resize(if has_complete_frames { self.request_bytes() } else { 0 });
 
         let partial_frame_bytes = if has_complete_frames { 0 } else { self.unread.len() };
         if self.buffer_memory.try_resize_if_long(partial_frame_bytes + self.unsent.capacity()) {
@@ -201,6 +197,13 @@ impl Connection {
             self.send(&last)?;
         }
         Err(io::ErrorKind::OutOfMemory.into())
+    }
+
+    /// Returns the estimated memory of the unread frames and the pending reads.
+    fn request_bytes(&self) -> usize {
+        let reads = self.session.backlog().iter();
+        let bytes = reads.map(|read| read.progress.consumed * WAITING_BYTES_PER_BYTE + READ_BYTES);
+        self.unread.capacity() + bytes.sum::<usize>().saturating_sub(READ_BYTES)
     }
 
     fn poll_steps(&mut self, context: &mut Context<'_>) -> Poll<io::Result<ConnectionExit>> {

@@ -236,7 +236,7 @@ impl Session {
         let must_wait = loop {
             queue.begin(Arc::clone(&loaded));
             self.parse(queue, &mut context, input, &mut progress, long_max);
-            let reordering = self.reordering(queue);
+            let reordering = if is_in_cluster { self.reordering(queue) } else { Reordering::Never };
             let must_wait = self.backlog.submit(
                 &mut queue.requests,
                 reordering,
